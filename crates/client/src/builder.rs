@@ -18,6 +18,7 @@ use crate::engine;
 use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
 use crate::local::denial_cache::DenialCache;
+use crate::local::denied_keys::DeniedKeys;
 use crate::local::fallback::{FallbackOverrides, Fallbacks};
 use crate::local::in_flight::InFlightLimit;
 use crate::telemetry::observe;
@@ -374,7 +375,7 @@ impl ClientBuilder {
             engine,
             (wire, connections),
             deadline,
-            denial_cache,
+            (denial_cache, DeniedKeys::new(seed)),
             fallbacks,
             in_flight_limit,
             connect_deadline,

@@ -98,8 +98,10 @@ pub(crate) const WINDOW_RESET_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const DENIAL_CACHE_TTL: Duration = Duration::from_secs(1);
 /// Upper bound on the configured lifetime of a cached denial.
 pub(crate) const DENIAL_CACHE_TTL_MAX: Duration = Duration::from_secs(3600);
-/// Slots for the locked-out keys that the local fallback keeps denying. A key's hash selects the slot.
-pub(crate) const LOCAL_LOCKOUTS: usize = 8 * 1024;
+/// The number of denied keys that a coordinator remembers at least, and of locked-out keys that the local fallback does.
+pub(crate) const DENIED_KEYS: usize = 1 << 16;
+/// The longest time for which such a key is remembered: that of the longest block.
+pub(crate) const DENIED_KEY_TTL_MAX: Duration = Duration::from_secs(366 * 86_400);
 /// How long the local fallback denies a key after the cluster has reported a limit of 0 for it.
 pub(crate) const LOCAL_ZERO_LIMIT_TTL: Duration = Duration::from_secs(600);
 /// A permit is renewed after its `ttl` divided by this, which leaves the rest of the `ttl` for a failover.

@@ -86,7 +86,11 @@
 //! use quorate_client::layer::RateLimitLayer;
 //!
 //! let client = Client::builder().endpoints(["127.0.0.1:7600"]).connect().await?;
-//! let limit = RateLimitLayer::new(client, "per-address").key(ClientIp::trusted(["10.0.0.0/8"])?);
+//! let limit = RateLimitLayer::new(client, "per-address")
+//!     .key(ClientIp::trusted(["10.0.0.0/8"])?)
+//!     // Health checks, over HTTP and gRPC, must pass even if the cluster is down.
+//!     .skip(|request| request.uri.path() == "/health")
+//!     .skip(|request| request.uri.path().starts_with("/grpc.health.v1.Health/"));
 //! // axum: let app = Router::new().route("/", get(handler)).layer(limit);
 //! //       axum::serve(listener, app.into_make_service_with_connect_info::<SocketAddr>())
 //! // tonic: Server::builder().layer(limit).add_service(service)
@@ -189,6 +193,8 @@ pub use client::Client;
 #[allow(deprecated)]
 pub use compat::*;
 pub use error::{Error, ErrorKind};
+#[doc(hidden)]
+pub use local::denied_keys::DeniedKeys;
 pub use local::fallback::Fallback;
 pub use local::in_flight::{InFlightGuard, InFlightLimit};
 pub use quorate_core::policy::file as policy_file;

@@ -105,6 +105,12 @@ pub const BATCH_BYTES: usize = 8 << 20;
 pub const RESERVATION: Micros = Micros(3600 * 1_000_000);
 /// The maximum number of open reservations on one key.
 pub const HOLDS_PER_KEY: usize = 1024;
+/// The time after a charge from which its rollback is an ordinary refund.
+pub(crate) const ROLLBACK_WINDOW: Micros = Micros(1_000_000);
+/// The maximum number of recent charges that a leader remembers. The rollback of an older one is an ordinary refund.
+pub(crate) const RECENT_CHARGES: usize = 1 << 16;
+/// The maximum number of recent and upcoming expiries of token buckets that a replica remembers for rollbacks.
+pub(crate) const BUCKET_EXPIRIES: usize = 1 << 15;
 /// How far past a shard's committed time its leader may stamp an early grant: 500 ms.
 pub const ESCROW_HORIZON: Micros = Micros(500_000);
 /// The maximum number of time spans per shard that record which early grants a forfeit replaced.

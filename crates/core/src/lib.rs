@@ -45,7 +45,7 @@ pub use codec::DecodeError;
 pub use codec::entry::EntryError;
 pub use command::{Assign, Bounds, Charge, Check, CommandList, FrameId, Limit, Named, ShardCommand};
 pub use command::{CheckCommand, CheckKind, IdempotencyKey, Idempotent, LimitOptions, RecordOptions, Retention};
-pub use command::{Credit, CreditChange, Credited, Erase, Expiry, RecordClass, Resize};
+pub use command::{Credit, CreditChange, Credited, Erase, Expiry, RecordClass, Resize, Rollback};
 #[allow(deprecated)]
 pub use compat::names::*;
 pub use digest::Digest;
@@ -73,6 +73,7 @@ pub use shard::keys::shares::{Budget, MemoryShare, Owner};
 pub use shard::listing::{Cursor, Page, WindowUsage};
 pub use shard::lookahead::{EarlyDecision, Lookahead, WaitReason};
 pub use shard::preview::{AssignPreview, OrderWarning};
+pub use shard::recent_charges::RecentCharges;
 pub use shard::snapshot::{CapturedState, SnapshotError, label_snapshot_for_backup, snapshot_range};
 pub use shard::{Shard, Usage};
 pub use units::{Cost, Micros, Rate, Stamp, UnitsError};

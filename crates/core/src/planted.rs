@@ -433,6 +433,12 @@ faults! {
     OverrunTakesNoCredits,
     /// A repeated add with a later expiry extends its live lot, yet reports no change.
     RepeatedAddExtendsLot,
+    /// A rollback keeps what a token bucket has refilled since the charge, as a refund does. Breaks "All or nothing".
+    RollbackKeepsRefill,
+    /// A rollback overlooks the charges ahead of it in its own log entry, so it returns too much. Breaks "Never over".
+    RollbackMissesOwnBatch,
+    /// A rollback counts charges with its grant's stamp as later, so it returns too little. Breaks "All or nothing".
+    RollbackCountsOwnCharge,
 }
 
 impl Planted {

@@ -51,8 +51,10 @@ impl ShardVersion {
     pub(crate) const KEPT_BOUNDARIES: ShardVersion = ShardVersion(6);
     /// The first version in which the sweep after a split takes longer in a large shard, instead of going faster.
     pub(crate) const PACED_SPLITS: ShardVersion = ShardVersion(6);
+    /// The first version in which a rollback differs from a refund.
+    pub const ROLLBACKS: ShardVersion = ShardVersion(7);
     /// The newest version that this build supports.
-    pub const NEWEST: ShardVersion = ShardVersion(6);
+    pub const NEWEST: ShardVersion = ShardVersion(7);
 
     /// Returns the newest version that this build may give a shard in a cluster at `cluster_version`.
     pub fn for_cluster(cluster_version: u32) -> ShardVersion {

@@ -21,11 +21,32 @@ pub struct TokenBucket {
     level: Option<BigRational>,
     /// The open reservations, as (expiry, charge ID, units).
     held: Vec<(Time, u64, u64)>,
+    taken: Taken,
+}
+
+/// The times of the last second at which a bucket was charged, with the units. A change of its numbers has `u64::MAX`.
+#[derive(Clone, Debug, Default)]
+struct Taken(Vec<(Time, u64)>);
+
+/// Two buckets are equal if they decide alike, whatever their pasts.
+impl PartialEq for Taken {
+    fn eq(&self, _: &Taken) -> bool {
+        true
+    }
+}
+
+impl Taken {
+    const SPAN: Time = 1_000_000;
+
+    fn add(&mut self, now: Time, units: u64) {
+        self.0.retain(|(at, _)| now - at < Taken::SPAN);
+        self.0.push((now, units));
+    }
 }
 
 impl TokenBucket {
     pub fn new(capacity: u64, units: u64, period: Time) -> Self {
-        TokenBucket { capacity, units, period, now: 0, level: None, held: Vec::new() }
+        TokenBucket { capacity, units, period, now: 0, level: None, held: Vec::new(), taken: Taken::default() }
     }
 
     fn rate(&self) -> BigRational {
@@ -57,7 +78,8 @@ impl TokenBucket {
             self.fill_until(expires);
             // An expired reservation counts as fully used: the level is unchanged, but the bucket can refill higher
             // again.
-            self.held.remove(0);
+            let (_, _, units) = self.held.remove(0);
+            self.taken.add(expires, units);
         }
         self.fill_until(t);
     }
@@ -85,6 +107,8 @@ impl TokenBucket {
             self.held.push((expires, charge.id, charge.cost));
             // Process a reservation that expires immediately.
             self.pass(self.now);
+        } else {
+            self.taken.add(self.now, charge.cost);
         }
     }
 
@@ -108,18 +132,36 @@ impl TokenBucket {
         }
     }
 
+    /// Returns the units that were charged at later times than `charge`, or `u64::MAX` if no rollback may rely on that.
+    pub fn taken_since(&self, charge: &Charge) -> u64 {
+        if self.now - charge.at > Taken::SPAN {
+            return u64::MAX;
+        }
+        self.taken.0.iter().filter(|(at, _)| *at > charge.at).map(|(_, units)| *units).fold(0, u64::saturating_add)
+    }
+
+    pub fn roll_back(&mut self, charge: &Charge, taken: u64) {
+        let without_charge = (self.level() + rational(charge.cost)).min(self.max_level() - rational(taken));
+        self.refund(charge);
+        if without_charge > self.level() {
+            self.level = Some(without_charge);
+        }
+    }
+
     pub fn settle(&mut self, charge: &Charge, actual: u64) {
         if !self.holds(charge) {
             return self.charge_debt(actual.saturating_sub(charge.cost));
         }
         let level = self.level();
         self.held.retain(|held| held.1 != charge.id);
+        self.taken.add(self.now, actual);
         self.level = Some((level + rational(charge.cost) - rational(actual)).max(min_level()));
     }
 
     /// Charges `units` unconditionally. The level never falls below -10^12.
     pub fn charge_debt(&mut self, units: u64) {
         if units > 0 {
+            self.taken.add(self.now, units);
             self.level = Some((self.level() - rational(units)).max(min_level()));
         }
     }
@@ -131,6 +173,7 @@ impl TokenBucket {
     pub fn inherit(&mut self, old: TokenBucket) {
         let level = old.level();
         self.held = old.held;
+        self.taken.add(old.now, u64::MAX);
         let parts = rational(self.period);
         let level = (level * &parts).floor() / parts;
         self.level = Some(level.min(self.max_level()));

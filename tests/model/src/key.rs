@@ -374,6 +374,30 @@ impl Key {
         }
     }
 
+    /// Rolls back `charge`, since which at most `taken` units were charged.
+    pub fn roll_back(&mut self, charge: &Charge, taken: u64) {
+        let is_void = self.is_void(charge);
+        match &mut self.usage {
+            Limiter::TokenBucket(bucket) if !is_void => bucket.roll_back(charge, taken),
+            _ => self.refund(charge),
+        }
+    }
+
+    /// Returns the lowest `taken` with which `charge` may be [rolled back](Self::roll_back), if that number matters.
+    pub fn taken_since(&self, charge: &Charge) -> Option<u64> {
+        match &self.usage {
+            Limiter::TokenBucket(bucket) if !self.is_void(charge) && !bucket.holds(charge) => {
+                Some(bucket.taken_since(charge))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the exact level of a token bucket.
+    pub fn level(&self) -> Option<num_rational::BigRational> {
+        if let Limiter::TokenBucket(bucket) = &self.usage { Some(bucket.level()) } else { None }
+    }
+
     /// Settles a reservation with its `actual` cost.
     pub fn settle(&mut self, charge: &Charge, actual: u64) {
         if self.is_erased(charge) {

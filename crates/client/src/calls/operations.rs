@@ -130,11 +130,19 @@ pub struct Refund<'a> {
     dispatcher: &'a Arc<Dispatcher>,
     charge: Charge,
     deadline: Option<Duration>,
+    is_rollback: bool,
 }
 
 impl<'a> Refund<'a> {
     pub(crate) fn new(dispatcher: &'a Arc<Dispatcher>, charge: Charge) -> Self {
-        Refund { dispatcher, charge, deadline: None }
+        Refund { dispatcher, charge, deadline: None, is_rollback: false }
+    }
+
+    /// Makes this the rollback of a request that was not admitted. Not part of the stable API.
+    #[doc(hidden)]
+    pub fn rollback(mut self) -> Self {
+        self.is_rollback = true;
+        self
     }
 
     /// Sets how long to wait for the refund, counted from when it is awaited. The default is three seconds, or the
@@ -145,11 +153,12 @@ impl<'a> Refund<'a> {
     }
 
     async fn run(self) -> Result<usize, Error> {
-        let Refund { charge, deadline, .. } = self;
+        let Refund { charge, deadline, is_rollback, .. } = self;
         let dispatcher = Arc::clone(self.dispatcher);
         let refund = async move {
             match &charge.stored {
                 Some(stored) => dispatcher.unary(deadline).refund(stored).await,
+                None if is_rollback => dispatcher.roll_back(&charge, dispatcher.operation_deadline(deadline)).await,
                 None => dispatcher.refund(&charge, dispatcher.operation_deadline(deadline)).await,
             }
         };

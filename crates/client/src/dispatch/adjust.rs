@@ -58,20 +58,20 @@ impl Dispatcher {
         // A lease may have been taken while the command was in flight.
         self.end_leases(spec);
         if change == KeyChange::Reset && result.is_ok() {
-            spec.limits.iter().for_each(|limit| self.fallbacks.lockouts().remove(limit.policy, &limit.key));
+            self.fallbacks.lockouts().remove(spec.limits.iter().map(Limit::name));
         }
         result
     }
 
     /// Makes the `local` fallback deny the key of `limit` for `span`.
     pub(crate) fn lock_out(&self, limit: &Limit<'_>, span: Duration) {
-        self.fallbacks.lockouts().insert(limit.policy, &limit.key, Instant::now() + span);
+        self.fallbacks.lockouts().insert(limit.name(), Instant::now(), Some(span));
     }
 
     /// Forgets the cached denials of `key`, and its lockout under `policy`.
     pub(crate) fn forget_denials(&self, policy: &str, key: &str) {
         self.invalidate_denials(key.as_bytes());
-        self.fallbacks.lockouts().remove(policy, key);
+        self.fallbacks.lockouts().remove([(policy, key)]);
     }
 
     pub(super) fn end_leases(&self, spec: &CheckSpec<'_>) {
@@ -85,6 +85,24 @@ impl Dispatcher {
     pub(crate) async fn refund(&self, charge: &Charge, deadline: Instant) -> Result<usize, Error> {
         let refunds = charge.parts.iter().map(|part| self.adjust_charge(part, deadline, KeyCommand::Refund(part)));
         total_changed(join_all(refunds).await)
+    }
+
+    /// Like [`refund`](Self::refund), for a request that was not admitted.
+    pub(crate) async fn roll_back(&self, charge: &Charge, deadline: Instant) -> Result<usize, Error> {
+        let rollbacks = charge.parts.iter().map(|part| self.adjust_charge(part, deadline, self.rollback_of(part)));
+        total_changed(join_all(rollbacks).await)
+    }
+
+    /// Returns the command that undoes `part` for a request that was not admitted. Only a token bucket tells it from a refund.
+    pub(super) fn rollback_of<'a>(&self, part: &'a ShardCharge) -> KeyCommand<'a, 'a> {
+        if quorate_core::planted!(RollbackKeepsRefill) {
+            return KeyCommand::Refund(part);
+        }
+        if self.has_rollbacks() && part.items.iter().any(|item| self.is_token_bucket(item.policy)) {
+            KeyCommand::Rollback(part)
+        } else {
+            KeyCommand::Refund(part)
+        }
     }
 
     /// Refunds, settles or renews the charge of one shard. If another cluster made the charge, nothing is sent, because

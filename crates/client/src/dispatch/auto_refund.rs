@@ -29,7 +29,6 @@ use super::Dispatcher;
 use super::background::RefundPermit;
 use crate::caps;
 use crate::error::Error;
-use crate::queue::frame::KeyCommand;
 use crate::queue::outcome::{Failure, Outcome};
 use crate::queue::reply::{Cancellation, OutcomeReceiver, ReplySlot};
 use crate::types::charge::{Charge, LimitCharge, ShardCharge, StoredCharge};
@@ -266,7 +265,7 @@ impl Dispatcher {
             }
         }
         // `join_all` queues every refund before it waits for the first.
-        let refunds = separated.iter().map(|(part, _)| self.adjust_charge(part, deadline, KeyCommand::Refund(part)));
+        let refunds = separated.iter().map(|(part, _)| self.adjust_charge(part, deadline, self.rollback_of(part)));
         let results = join_all(refunds).await;
         let unrefunded = separated.into_iter().zip(results).filter(|((part, is_recorded), result)| match result {
             Ok(result) if *is_recorded => result.answer != Answer::Undone(1),

@@ -2,7 +2,7 @@
 //!
 //! - `route` finds a check's shard, and `submit` puts the check in that shard's queue.
 //! - `retry` and `route_wait` decide whether and when a failed attempt is repeated.
-//! - `multi_shard` runs a check whose keys belong to several shards.
+//! - `multi_shard` runs a check whose keys belong to several shards, and `precheck` tells if it is likely to be denied.
 //! - `leased` decides checks from leases, and `lease_task` renews and settles those.
 //! - `adjust` runs resets, adjustments, refunds and settlements, and `auto_refund` refunds the charges of canceled
 //!   calls, in the `background`.
@@ -20,6 +20,7 @@ mod lease_task;
 mod leased;
 mod multi_shard;
 pub(crate) mod permits;
+mod precheck;
 mod releases;
 mod request;
 mod reserved;
@@ -50,6 +51,7 @@ use crate::caps;
 use crate::engine::EngineHandle;
 use crate::error::{Error, unexpected_response};
 use crate::local::denial_cache::{CacheMiss, DenialCache};
+use crate::local::denied_keys::DeniedKeys;
 use crate::local::fallback::{FallbackOptions, Fallbacks};
 use crate::local::in_flight::{InFlightGuard, InFlightLimit};
 use crate::local::leases::Leases;
@@ -72,6 +74,8 @@ pub(crate) struct Dispatcher {
     /// The time that the cluster has to respond to a check that sets no deadline of its own.
     pub(crate) deadline: Duration,
     denial_cache: Option<DenialCache>,
+    /// The policies and keys that have denied a call on several shards.
+    denied_keys: DeniedKeys,
     leases: Option<Arc<Leases>>,
     fallbacks: Fallbacks,
     pub(crate) in_flight_limit: Option<InFlightLimit>,
@@ -105,7 +109,7 @@ impl Dispatcher {
         engine: EngineHandle,
         (wire, connections): (Arc<dyn Wire>, Arc<Connections>),
         deadline: Duration,
-        denial_cache: Option<DenialCache>,
+        (denial_cache, denied_keys): (Option<DenialCache>, DeniedKeys),
         fallbacks: Fallbacks,
         in_flight_limit: Option<InFlightLimit>,
         connect_deadline: Instant,
@@ -117,6 +121,7 @@ impl Dispatcher {
             known_handles: KnownHandles::default(),
             deadline,
             denial_cache,
+            denied_keys,
             leases: None,
             fallbacks,
             in_flight_limit,
@@ -290,7 +295,7 @@ impl Dispatcher {
                 }
                 _ => continue,
             };
-            self.fallbacks.lockouts().insert(&limit.policy, &limit.key, Instant::now() + span);
+            self.fallbacks.lockouts().insert((&*limit.policy, &*limit.key), Instant::now(), Some(span));
         }
     }
 

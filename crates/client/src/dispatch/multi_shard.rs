@@ -13,7 +13,9 @@
 //! a leaky bucket is first only peeked at, and is charged once no other shard can deny. With two such shards, the first
 //! may have to keep its slot if the second then denies.
 //!
-//! That second round needs time. So if a check has a leaky bucket, an unresponsive shard may delay the others for only
+//! A check that is [likely to be denied](super::precheck) peeks at all its shards, and starts over if none denies.
+//!
+//! A second round needs time. So if a check peeks first, an unresponsive shard may delay the others for only
 //! half of the deadline, and its response is collected at the end. A shard whose policies fail closed is awaited in
 //! full, because nothing can be allowed without it.
 //!
@@ -25,6 +27,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate_core::ShardId;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -68,7 +71,24 @@ pub(crate) async fn run(
                 continue;
             }
         };
-        let results = ShardResults::collect(dispatcher, groups, deadline, options).await;
+        let sent = Instant::now();
+        let may_roll_back = groups.len() > 1 && !spec.peek;
+        let mut unanswered = Vec::new();
+        if may_roll_back && dispatcher.is_likely_denied(spec, sent) {
+            let peeked = ShardResults::collect(dispatcher, groups.clone(), true, deadline, options).await;
+            peeked.remember_denials(dispatcher, sent);
+            if !peeked.decisions.is_empty() || peeked.may_have_charged || Instant::now() >= deadline {
+                return peeked.decide(dispatcher, spec, deadline, options).await;
+            }
+            dispatcher.forget_denied_keys(spec);
+            unanswered.extend(peeked.deferred.into_iter().filter(|(_, peeked)| peeked.is_none()).map(|(part, _)| part));
+        }
+        let mut results = ShardResults::collect(dispatcher, groups, false, deadline, options).await;
+        results.add_late_denials(unanswered);
+        // If one round takes more than half of the deadline, there is no time for a precheck.
+        if may_roll_back && results.is_denied() && Instant::now() <= halfway(sent, deadline) {
+            results.remember_denials(dispatcher, sent);
+        }
         // Refund only once it is certain that the whole check will be retried.
         if let Some(failure) = results.retryable_failure()
             && let Ok(backoff) = retry.plan_retry(failure.duplicate()).await
@@ -85,10 +105,14 @@ pub(crate) async fn run(
     }
 }
 
+fn halfway(now: Instant, deadline: Instant) -> Instant {
+    now + deadline.saturating_duration_since(now) / 2
+}
+
 /// The part of a check that goes to one shard.
 struct ShardCheck<'a> {
     spec: CheckSpec<'a>,
-    /// A peek version of `spec`, which is sent first if the part would take a slot in a leaky bucket.
+    /// A peek version of `spec`, if that is sent first.
     peek_spec: Option<CheckSpec<'a>>,
     /// The queued command, or the reason why it was rejected immediately.
     pending: Result<PendingCheck, Failure>,
@@ -96,10 +120,11 @@ struct ShardCheck<'a> {
 }
 
 impl<'a> ShardCheck<'a> {
-    /// Queues the part, or its peek if it would take a slot in a leaky bucket.
+    /// Queues the part, or its peek if the check `is_likely_denied` or the part would take a slot in a leaky bucket.
     fn send(
         dispatcher: &Arc<Dispatcher>,
         mut spec: CheckSpec<'a>,
+        is_likely_denied: bool,
         deadline: Instant,
         options: FallbackOptions,
     ) -> ShardCheck<'a> {
@@ -108,8 +133,8 @@ impl<'a> ShardCheck<'a> {
                 && (options.reserve.is_none() || limit.options.is_fixed)
                 && dispatcher.is_leaky_bucket(limit.policy_id())
         };
-        let peek_first = !spec.peek && spec.limits.iter().any(takes_queue_slot);
-        let mut peek_spec = peek_first.then(|| spec.clone().peek());
+        let peek_first = is_likely_denied || (!spec.peek && spec.limits.iter().any(takes_queue_slot));
+        let mut peek_spec = peek_first.then(|| dispatcher.precheck_of(&spec));
         let pending = PendingCheck::submit(
             dispatcher,
             peek_spec.as_mut().unwrap_or(&mut spec),
@@ -159,18 +184,19 @@ impl<'a> ShardResults<'a> {
     async fn collect(
         dispatcher: &Arc<Dispatcher>,
         groups: Vec<(ShardId, CheckSpec<'a>)>,
+        is_likely_denied: bool,
         deadline: Instant,
         options: FallbackOptions,
     ) -> ShardResults<'a> {
         // Queue all parts before awaiting the first.
-        let parts: Vec<ShardCheck<'_>> =
-            groups.into_iter().map(|(_, group)| ShardCheck::send(dispatcher, group, deadline, options)).collect();
+        let parts: Vec<ShardCheck<'_>> = groups
+            .into_iter()
+            .map(|(_, group)| ShardCheck::send(dispatcher, group, is_likely_denied, deadline, options))
+            .collect();
         let (decisions, guard) = (Vec::with_capacity(parts.len()), RefundGuard::new(dispatcher, None));
         let mut results =
             ShardResults { decisions, guard, failed: Vec::new(), deferred: Vec::new(), may_have_charged: false };
-        let now = Instant::now();
-        let half = now + deadline.saturating_duration_since(now) / 2;
-        let half = parts.iter().any(|part| part.peek_spec.is_some()).then_some(half);
+        let half = parts.iter().any(|part| part.peek_spec.is_some()).then(|| halfway(Instant::now(), deadline));
         for mut part in parts {
             let outcome = match half.filter(|_| dispatcher.may_allow(&part.spec, options)) {
                 Some(half) => timeout_at(half, part.outcome()).await.ok(),
@@ -207,6 +233,24 @@ impl<'a> ShardResults<'a> {
                 self.failed.push((part, failure));
             }
         }
+    }
+
+    /// Lets each of these `peeks` that has been denied by now stand for its part, if that has failed. The precheck has used
+    /// half of the part's time, and must not turn a denial into a fallback.
+    fn add_late_denials(&mut self, peeks: Vec<ShardCheck<'_>>) {
+        for mut peek in peeks {
+            let has_failed = self.failed.iter().any(|(part, _)| part.limits[0].name() == peek.spec.limits[0].name());
+            if has_failed
+                && let Some(Ok(peeked)) = peek.outcome().now_or_never()
+                && !peeked.allowed
+            {
+                self.decisions.push(peeked);
+            }
+        }
+    }
+
+    fn remember_denials(&self, dispatcher: &Dispatcher, sent: Instant) {
+        self.decisions.iter().for_each(|decision| dispatcher.remember_denied_keys(decision, sent));
     }
 
     fn is_denied(&self) -> bool {

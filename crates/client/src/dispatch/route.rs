@@ -9,7 +9,7 @@ use crate::queue::outcome::Failure;
 use crate::queue::routes::Routes;
 use crate::time::to_duration;
 use crate::types::check_spec::CheckSpec;
-use crate::types::decision::{Decision, LimitDecision};
+use crate::types::decision::LimitDecision;
 use crate::types::policies::Property;
 use crate::types::topology::Topology;
 
@@ -41,6 +41,18 @@ impl Dispatcher {
         policy.is_some_and(|policy| matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. }))
     }
 
+    pub(super) fn is_token_bucket(&self, policy: PolicyId) -> bool {
+        let routes = self.engine.routes.load();
+        let policy = routes.as_ref().and_then(|routes| routes.policies.set.get(policy));
+        policy.is_some_and(|policy| matches!(policy.algorithm, AlgorithmDef::TokenBucket { .. }))
+    }
+
+    /// Returns whether the cluster's version has rollbacks and prechecks.
+    pub(super) fn has_rollbacks(&self) -> bool {
+        let routes = self.engine.routes.load();
+        routes.as_ref().is_some_and(|routes| routes.topology.cluster_version >= ShardVersion::ROLLBACKS.get())
+    }
+
     /// Returns whether `limit` is a token bucket that seems to have open reservations: it takes longer to recover than
     /// to refill.
     pub(crate) fn has_holds(&self, limit: &LimitDecision) -> bool {
@@ -62,11 +74,6 @@ impl Dispatcher {
     #[inline]
     pub(crate) fn involves(&self, spec: &CheckSpec<'_>, property: Property) -> bool {
         spec.limits.iter().any(|limit| self.has_property(limit.policy, property))
-    }
-
-    /// Returns whether a limit with `block_for` denied the peek that got `decision`.
-    pub(super) fn would_block(&self, decision: &Decision) -> bool {
-        decision.limits.iter().any(|limit| !limit.allowed && self.has_property(&limit.policy, Property::Blocking))
     }
 
     /// Returns whether granting `spec` would take a permit of a concurrency limit.

@@ -2,6 +2,7 @@
 //! in-flight limit.
 
 pub(crate) mod denial_cache;
+pub(crate) mod denied_keys;
 pub(crate) mod fallback;
 pub(crate) mod in_flight;
 pub(crate) mod leases;

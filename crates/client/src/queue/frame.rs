@@ -25,6 +25,7 @@ use crate::types::check_spec::{CheckSpec, Limit};
 #[derive(Debug)]
 pub(crate) enum KeyCommand<'a, 'q> {
     Refund(&'a ShardCharge),
+    Rollback(&'a ShardCharge),
     Settle { part: &'a ShardCharge, ttl: Micros, actual: &'a [Cost] },
     Reserve { spec: &'a CheckSpec<'q>, ttl: Micros },
     Reset(&'a CheckSpec<'q>),
@@ -37,7 +38,10 @@ impl KeyCommand<'_, '_> {
     /// Returns the total length of the command's keys in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
-            KeyCommand::Refund(part) | KeyCommand::Renew(part) | KeyCommand::Settle { part, .. } => part.bytes(),
+            KeyCommand::Refund(part)
+            | KeyCommand::Rollback(part)
+            | KeyCommand::Renew(part)
+            | KeyCommand::Settle { part, .. } => part.bytes(),
             KeyCommand::Reserve { spec, .. }
             | KeyCommand::Reset(spec)
             | KeyCommand::Adjust { spec, .. }
@@ -106,6 +110,9 @@ impl FrameBuilder {
         let max_delay = spec.max_delay.map(to_micros);
         self.packer.check(position, &limits, spec.peek, max_delay);
         self.packer.supply(spec.options());
+        if spec.is_precheck {
+            self.packer.mark_precheck();
+        }
         if let Some(request) = &spec.request {
             self.packer.identify(position, v1::RequestId::clone(request));
         }
@@ -116,6 +123,7 @@ impl FrameBuilder {
         let position = self.push_slot(version, slot);
         match operation {
             KeyCommand::Refund(part) => self.packer.refund(position, &part.receipt, &part.charges()),
+            KeyCommand::Rollback(part) => self.packer.roll_back(position, &part.receipt, &part.charges()),
             KeyCommand::Settle { part, ttl, actual } => {
                 let settled: Vec<_> = part.charges().into_iter().zip(actual.iter().copied()).collect();
                 self.packer.settle(position, &part.receipt, *ttl, &settled);

@@ -39,9 +39,10 @@ impl Order {
 
     pub(super) fn of_operation(operation: &KeyCommand<'_, '_>) -> Order {
         match operation {
-            KeyCommand::Refund(part) | KeyCommand::Renew(part) | KeyCommand::Settle { part, .. } => {
-                Order::new(Lane::Durable, part.items.iter().map(|item| item.policy))
-            }
+            KeyCommand::Refund(part)
+            | KeyCommand::Rollback(part)
+            | KeyCommand::Renew(part)
+            | KeyCommand::Settle { part, .. } => Order::new(Lane::Durable, part.items.iter().map(|item| item.policy)),
             KeyCommand::Reserve { spec, .. }
             | KeyCommand::Reset(spec)
             | KeyCommand::Adjust { spec, .. }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use quorate_core::{
     Answer, CommandList, CommandResult, Decision, Fingerprint, FrameId, Index, Limit, Micros, PolicyChange, PolicyDefs,
-    PolicyId, Receipt, Refusal, Sequence, SessionId, Shard, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp,
-    Term,
+    PolicyId, Receipt, RecentCharges, Refusal, Sequence, SessionId, Shard, ShardCommand, ShardEntry, ShardId,
+    ShardVersion, Stamp, Term,
 };
 
 /// The counters for one key under one policy. The `FakeCluster` methods with the same names describe them.
@@ -43,6 +43,7 @@ pub(super) struct FakeShard {
     index: u64,
     pub(super) term: u64,
     pub(super) leader: u64,
+    recent: RecentCharges,
     sessions: Vec<SessionId>,
     key_counters: HashMap<Fingerprint, KeyCounters>,
     pub(super) audit: Option<Audit>,
@@ -61,6 +62,7 @@ impl FakeShard {
             index: 0,
             term: 1,
             leader,
+            recent: RecentCharges::default(),
             sessions: Vec::new(),
             key_counters: HashMap::new(),
             audit: audited.then(Audit::default),
@@ -159,7 +161,7 @@ impl FakeShard {
     }
 
     pub(super) fn apply(&mut self, stamp: Stamp, frame: Option<FrameId>, commands: Commands) -> Vec<CommandResult> {
-        let answers = self.apply_entry(&ShardEntry::batch(
+        let answers = self.apply_entry(ShardEntry::batch(
             self.shard.version(),
             stamp,
             [CommandList::new(frame, commands.clone())],
@@ -179,15 +181,14 @@ impl FakeShard {
 
     /// Replaces the shard's policies.
     pub(super) fn install(&mut self, stamp: Stamp, policies: &PolicyDefs) {
-        self.apply_entry(&ShardEntry::Policies {
-            stamp,
-            change: PolicyChange::new(self.shard.policy_defs(), policies),
-        });
+        self.apply_entry(ShardEntry::Policies { stamp, change: PolicyChange::new(self.shard.policy_defs(), policies) });
     }
 
-    fn apply_entry(&mut self, entry: &ShardEntry) -> Vec<CommandResult> {
+    fn apply_entry(&mut self, mut entry: ShardEntry) -> Vec<CommandResult> {
+        self.recent.complete_rollbacks(&mut entry, Term(self.term), &self.shard);
+        self.recent.record(&entry);
         self.index += 1;
-        let applied = self.shard.apply_log_entry(Term(self.term), Index(self.index), entry, true);
+        let applied = self.shard.apply_log_entry(Term(self.term), Index(self.index), &entry, true);
         applied.ok().and_then(|mut applied| applied.groups.pop()).unwrap_or_default()
     }
 
@@ -218,9 +219,13 @@ impl FakeShard {
                     counters.granted += if result.charged { result.cost.get() } else { 0 };
                 }
             }
-            (ShardCommand::Refund { charges, .. } | ShardCommand::Settle { charges, .. }, _, Answer::Undone(_)) => {
-                for charge in charges {
-                    self.key_counters.entry(charge.key).or_default().corrected += 1;
+            (
+                ShardCommand::Refund { .. } | ShardCommand::Rollback { .. } | ShardCommand::Settle { .. },
+                _,
+                Answer::Undone(_),
+            ) => {
+                for (_, key) in command.keys() {
+                    self.key_counters.entry(key).or_default().corrected += 1;
                 }
             }
             _ => {}

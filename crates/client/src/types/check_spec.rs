@@ -53,6 +53,11 @@ pub fn limit(policy: &str, key: impl Into<String>) -> Limit<'_> {
 }
 
 impl Limit<'_> {
+    /// Returns the policy and the key.
+    pub(crate) fn name(&self) -> (&str, &str) {
+        (self.policy, &self.key)
+    }
+
     /// Sets the cost for this limit, in units from 0 to 10^12. A cost of 0 is always allowed and only reports the
     /// limit's state.
     #[inline]
@@ -135,6 +140,8 @@ pub struct CheckSpec<'a> {
     pub(crate) always_waits: bool,
     /// Whether this is the reservation of a lease, which the leader refuses for a key with an override.
     pub(crate) is_lease: bool,
+    /// Whether this is a peek whose denial is the answer to a check. Needs cluster version 7.
+    pub(crate) is_precheck: bool,
     pub(crate) request: Option<Box<v1::RequestId>>,
     /// If set, grants that arrive after the deadline are refunded, unless the fallback has allowed the check.
     pub(crate) late: Option<Arc<LateGrants>>,

@@ -210,12 +210,12 @@ pub(super) fn get_charges(body: &mut Reader<'_>) -> Result<SmallVec<[Charge; 1]>
     Ok(charges)
 }
 
-fn put_receipt(out: &mut Vec<u8>, receipt: Position, at: Stamp) {
+pub(super) fn put_receipt(out: &mut Vec<u8>, receipt: Position, at: Stamp) {
     put_position(out, receipt);
     put_int(out, at.0);
 }
 
-fn get_receipt(body: &mut Reader<'_>) -> Result<(Position, Stamp), DecodeError> {
+pub(super) fn get_receipt(body: &mut Reader<'_>) -> Result<(Position, Stamp), DecodeError> {
     Ok((get_position(body)?, Stamp(body.int()?)))
 }
 

@@ -12,6 +12,7 @@
 //! unblock    = policy:uint  fingerprint                                                                version 6
 //! credit     = policy:uint  fingerprint  change                                  see `credits`         version 6
 //! erase      = force:byte  assign                                                see `assign`          version 6
+//! rollback   = receipt  charges  term:uint  count:uint  taken:uint*                                    version 7
 //! value?     = 0  |  1 value
 //! ```
 
@@ -24,13 +25,14 @@ use super::fields::{
     get_fingerprint, get_name, get_policy_id, get_position, get_principal, put_fingerprint, put_name, put_position,
     record_class,
 };
-use super::group::{get_charges, get_command, put_charges, put_command};
+use super::group::{get_charges, get_command, get_receipt, put_charges, put_command, put_receipt};
 use super::overrides::{get_override, put_override};
 use super::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
 use crate::command::{
-    Assign, AssignKind, Erase, IdempotencyKey, Idempotent, Named, RecordOptions, Resize, Retention, ShardCommand,
+    Assign, AssignKind, Erase, IdempotencyKey, Idempotent, Named, RecordOptions, Resize, Retention, Rollback,
+    ShardCommand,
 };
-use crate::ids::PolicyId;
+use crate::ids::{PolicyId, Term};
 use crate::key::Fingerprint;
 use crate::units::{Micros, Stamp};
 use crate::varint::{put_int, put_uint};
@@ -53,6 +55,7 @@ const CREDIT: u64 = 15;
 const SYNC: u64 = 16;
 const REVISION: u64 = 17;
 const ERASE: u64 = 18;
+const ROLLBACK: u64 = 19;
 
 /// The flags of a record's options.
 const TRANSIENT: u8 = 1;
@@ -61,7 +64,7 @@ const ROUTED: u8 = 2;
 const SKIPS_DENIAL: u8 = 4;
 const PROVISIONAL: u8 = 8;
 const CLASS_SHIFT: u8 = 4;
-const ROLLBACK: u8 = 128;
+const IS_ROLLBACK: u8 = 128;
 
 const MIN_COMMAND_BYTES: usize = 6;
 
@@ -112,6 +115,7 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
                 AssignKind::Revision => REVISION,
             },
             ShardCommand::Erase(_) => ERASE,
+            ShardCommand::Rollback(_) => ROLLBACK,
             ShardCommand::Named(_) => NAMED,
             ShardCommand::Resize(_) => RESIZE,
             ShardCommand::Clear { .. } => CLEAR,
@@ -134,6 +138,14 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
         ShardCommand::Renew { receipt, charges } => {
             put_position(out, *receipt);
             put_charges(out, charges);
+        }
+        ShardCommand::Rollback(rollback) => {
+            let (receipt, at, charges) = rollback.grant();
+            put_receipt(out, receipt, at);
+            put_charges(out, charges);
+            put_uint(out, rollback.term.0);
+            put_uint(out, rollback.taken.len() as u64);
+            rollback.taken.iter().for_each(|units| put_uint(out, *units));
         }
         ShardCommand::Credit(credit) => {
             put_target(out, credit.policy, credit.key);
@@ -194,6 +206,13 @@ fn get_one(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError
         SYNC => get_sync(body)?.into(),
         REVISION => Assign { kind: AssignKind::Revision, ..get_keyed(body)? }.into(),
         ERASE => Erase { force: body.flags(1, "an erasure's flags")? == 1, removal: get_keyed(body)? }.into(),
+        ROLLBACK => {
+            let (receipt, at) = get_receipt(body)?;
+            let refund = ShardCommand::Refund { receipt, at, charges: get_charges(body)? };
+            let term = Term(body.uint()?);
+            let taken = (0..body.count(1)?).map(|_| body.uint()).collect::<Result<_, _>>()?;
+            ShardCommand::Rollback(Box::new(Rollback { refund, term, taken }))
+        }
         RESIZE => {
             Resize { generation: body.uint()?, bounds: [body.uint()?, body.uint()?, body.uint()?, body.uint()?] }.into()
         }
@@ -269,7 +288,7 @@ fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
                 | flag(is_routed, ROUTED)
                 | flag(*skips_denial, SKIPS_DENIAL)
                 | flag(*provisional, PROVISIONAL)
-                | flag(*is_rollback, ROLLBACK)
+                | flag(*is_rollback, IS_ROLLBACK)
                 | (*class as u8) << CLASS_SHIFT,
         );
         put_optional(out, reserve.map(|lifetime| lifetime.0), put_int);
@@ -306,8 +325,8 @@ fn get_idempotent(body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
         _ => (body.optional(Reader::fixed)?, body.uint32("a layout")?),
     };
     let [transient, skips_denial, provisional, is_rollback] =
-        [TRANSIENT, SKIPS_DENIAL, PROVISIONAL, ROLLBACK].map(|flag| flags & flag != 0);
-    let class = record_class((flags & !ROLLBACK) >> CLASS_SHIFT)?;
+        [TRANSIENT, SKIPS_DENIAL, PROVISIONAL, IS_ROLLBACK].map(|flag| flags & flag != 0);
+    let class = record_class((flags & !IS_ROLLBACK) >> CLASS_SHIFT)?;
     Ok(command.with_record_options(RecordOptions {
         owner,
         transient,

@@ -234,4 +234,9 @@ impl Idempotent {
     pub fn command(&self) -> Option<&ShardCommand> {
         self.command.as_ref()
     }
+
+    pub(super) fn command_mut(&mut self) -> Option<&mut ShardCommand> {
+        self.released = ReleasedItem::default();
+        self.command.as_mut()
+    }
 }

@@ -4,6 +4,7 @@ mod check;
 mod credits;
 mod idempotency;
 mod plans;
+mod rollback;
 mod shard_command;
 
 use smallvec::SmallVec;
@@ -15,6 +16,7 @@ pub(crate) use self::idempotency::follow_up_id;
 pub use self::idempotency::{IdempotencyKey, Idempotent, RecordClass, RecordOptions, Retention};
 pub(crate) use self::plans::AssignKind;
 pub use self::plans::{Assign, Erase, Named};
+pub use self::rollback::Rollback;
 pub use self::shard_command::ShardCommand;
 use crate::caps;
 #[allow(deprecated)]

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use super::Retention;
 use super::idempotency::{IdempotencyKey, Idempotent, RecordOptions};
 use super::plans::{Assign, AssignKind, Erase, Named};
-use super::{Bounds, Charge, Check, Credit, LimitOptions, Resize, any_check};
+use super::{Bounds, Charge, Check, Credit, LimitOptions, Resize, Rollback, any_check};
 use crate::ids::{PolicyId, Position, SessionId};
 use crate::key::Fingerprint;
 use crate::policy::Override;
@@ -196,6 +196,10 @@ pub enum ShardCommand {
     Credit(Box<Credit>),
     /// Removes all that the shard holds under a key's text. Answers with 1 if there was anything, and otherwise with 0.
     Erase(Box<Erase>),
+    /// Like [`Refund`](Self::Refund), for a request that was not admitted. A token bucket also gets back the units that it has
+    /// refilled since the charge, as far as it would have had room for them.
+    #[non_exhaustive]
+    Rollback(Box<Rollback>),
 }
 
 impl ShardCommand {
@@ -226,9 +230,8 @@ impl ShardCommand {
     pub fn once(self, key: IdempotencyKey) -> Option<ShardCommand> {
         let is_allowed = match self {
             any_check!() => self.expect_check().can_be_wrapped(),
-            Self::Refund { .. } | Self::Settle { .. } | Self::Adjust { .. } | Self::Renew { .. } | Self::Named(_) => {
-                true
-            }
+            Self::Refund { .. } | Self::Rollback(_) | Self::Settle { .. } => true,
+            Self::Adjust { .. } | Self::Renew { .. } | Self::Named(_) => true,
             Self::Assign(_)
             | Self::SetOverride { .. }
             | Self::RemoveOverride { .. }
@@ -269,11 +272,13 @@ impl ShardCommand {
         }
     }
 
-    /// Returns the command that an idempotent or named one wraps. Returns a claim, and any other command, unchanged.
+    /// Returns the command that an idempotent or named one wraps, and the refund of a rollback. Returns a claim, and any
+    /// other command, unchanged.
     pub fn unwrapped(&self) -> &ShardCommand {
         match self {
             Self::Idempotent(command) => command.command().map_or(self, Self::unwrapped),
             Self::Named(named) => &named.command,
+            Self::Rollback(rollback) => &rollback.refund,
             _ => self,
         }
     }
@@ -290,6 +295,7 @@ impl ShardCommand {
             Self::SetOverride { value, .. } if value.anchor.is_some() => ShardVersion::SHARES,
             Self::Assign(assign) if assign.kind != AssignKind::Event => ShardVersion::SYNC,
             Self::Erase(_) => ShardVersion::SYNC,
+            Self::Rollback(_) => ShardVersion::ROLLBACKS,
             Self::Assign(assign) if !assign.patterns.is_empty() => ShardVersion::SCOPED_REMOVALS,
             Self::Assign(assign) if assign.change.has_options() => ShardVersion::SUBSCRIPTIONS,
             Self::Clear { .. } => ShardVersion::SUBSCRIPTIONS,
@@ -318,6 +324,7 @@ impl ShardCommand {
     #[doc(hidden)]
     pub fn downgrade_to(&mut self, version: ShardVersion) {
         match *self {
+            Self::Rollback(ref rollback) if version < ShardVersion::ROLLBACKS => *self = rollback.refund.clone(),
             _ if version == ShardVersion::FIRST => self.downgrade(),
             Self::Clear { policy, key } if version < ShardVersion::SUBSCRIPTIONS => {
                 *self = Self::ResetAndCount { policy, key }
@@ -360,7 +367,7 @@ impl ShardCommand {
             Self::Tick | Self::Renew { .. } | Self::Block { .. } | Self::Idempotent(_) | Self::Named(_) => false,
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => false,
             Self::Assign(_) | Self::Resize(_) | Self::Clear { .. } | Self::Credit(_) | Self::Unblock { .. } => true,
-            Self::Erase(_) => true,
+            Self::Erase(_) | Self::Rollback(_) => true,
             Self::Adjust { units, .. } => *units < 0,
             Self::Refund { .. } | Self::Settle { .. } | Self::Reset { .. } | Self::ResetAndCount { .. } => true,
             Self::SetOverride { .. } | Self::RemoveOverride { .. } | Self::ChangePolicies(_) | Self::Bounds(_) => true,
@@ -393,6 +400,7 @@ impl ShardCommand {
         };
         let more = match self.unwrapped() {
             Self::Settle { actual, .. } => 10 * actual.len(),
+            Self::Refund { charges, .. } if self.rollback().is_some() => 16 + 10 * charges.len(),
             command @ any_check!() => command.expect_check().max_options_bytes(),
             Self::Credit(credit) => 32 + credit.change.key.len() + credit.change.id.len(),
             Self::Assign(assign) => 96 + assign.text_bytes(),

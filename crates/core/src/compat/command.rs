@@ -210,6 +210,7 @@ pub(super) fn split(command: ShardCommand) -> Result<Command, Operation> {
         | S::Block { .. }
         | S::Unblock { .. }
         | S::Erase(_)
+        | S::Rollback(_)
         | S::Credit(_) => {
             return Err(Operation::Windowed(Box::new(command)));
         }

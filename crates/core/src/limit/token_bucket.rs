@@ -193,6 +193,17 @@ impl TokenBucket {
         if back <= 0 || full_at <= now { full_at } else { now.max(full_at - back) }
     }
 
+    /// Like [`refunded`](Self::refunded), if at most `taken` units were charged at later stamps than `at`.
+    ///
+    /// The bucket has lacked at least its present backlog minus `taken` ever since the charge. Without that much of the
+    /// charge it would never have been full, so it would have lost none of its refill.
+    pub(super) fn rolled_back(self, full_at: i128, t: Stamp, at: Stamp, units: u64, taken: u64) -> i128 {
+        let always_lacked = self.0.backlog(full_at, t) - self.0.work(taken);
+        let after = self.refunded(full_at, t, at, units).min(full_at - always_lacked.min(self.0.work(units)));
+        debug_assert!((0..=self.0.work(units)).contains(&(full_at - after)), "a rollback returns at most its charge");
+        after
+    }
+
     /// Returns `full_at` under the parameters `new`. The level is carried over, rounded down to a multiple of 1/P units
     /// of the new rate and capped at the new maximum level.
     pub(super) fn migrate(self, new: TokenBucket, view: BucketView<'_>, t: Stamp) -> i128 {

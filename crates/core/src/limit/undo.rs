@@ -10,7 +10,8 @@ use super::fixed_window::FixedWindow;
 use super::sliding_counter::SlidingCounter;
 use super::sliding_log;
 use super::state::{State, leaky_bucket, token_bucket};
-use crate::command::Charge;
+use super::token_bucket::TokenBucket;
+use crate::command::{Charge, Rollback};
 use crate::ids::Position;
 use crate::policy::AlgorithmDef;
 use crate::units::{Cost, Stamp};
@@ -41,6 +42,37 @@ impl State {
             }
             _ => self.return_units(algorithm, t, (receipt, at), charge.cost.get(), charge.mark),
         }
+    }
+
+    /// Like [`refund`](Self::refund), if at most `taken` units were charged at later stamps than `at`.
+    pub(crate) fn roll_back(
+        &mut self,
+        algorithm: &AlgorithmDef,
+        t: Stamp,
+        (receipt, at): (Position, Stamp),
+        charge: &Charge,
+        taken: u64,
+    ) -> bool {
+        match *algorithm {
+            AlgorithmDef::TokenBucket { capacity, refill }
+                if taken != Rollback::UNKNOWN && !self.is_held(t, receipt) =>
+            {
+                let rule = token_bucket(capacity, refill);
+                self.refill(rule, t, |full_at| rule.rolled_back(full_at, t, at, charge.cost.get(), taken))
+            }
+            _ => self.refund(algorithm, t, receipt, at, charge),
+        }
+    }
+
+    /// Replaces the time at which a token bucket is full, as of `t`, by what `earlier` makes of it.
+    fn refill(&mut self, rule: TokenBucket, t: Stamp, earlier: impl FnOnce(i128) -> i128) -> bool {
+        let view = self.view(rule, t);
+        let (full_at, live) = (view.full_at(), view.live().len());
+        let after = earlier(full_at);
+        if after != full_at {
+            self.set_bucket(after, live);
+        }
+        after != full_at
     }
 
     /// Corrects a reservation to `actual`, for the settlement at `position`.
@@ -125,13 +157,7 @@ impl State {
             }
             AlgorithmDef::TokenBucket { capacity, refill } => {
                 let rule = token_bucket(capacity, refill);
-                let view = self.view(rule, t);
-                let (full_at, live) = (view.full_at(), view.live().len());
-                let after = rule.refunded(full_at, t, at, units);
-                if after != full_at {
-                    self.set_bucket(after, live);
-                }
-                return after != full_at;
+                return self.refill(rule, t, |full_at| rule.refunded(full_at, t, at, units));
             }
             AlgorithmDef::LeakyBucket { queue, rate } => {
                 State::LeakyBucket { next: leaky_bucket(queue, rate).refund(self.next(), t, units, mark) }

@@ -282,9 +282,7 @@ impl Shard {
             ShardCommand::Idempotent(command) => return self.execute_once(command, receipt),
             ShardCommand::Tick => Answer::Done,
             any_check!() => self.check(command.expect_check(), position, Admission::Bounded),
-            ShardCommand::Refund { receipt: of, at, charges } => {
-                self.refund((*of, *at), charges, position, false, drop)
-            }
+            ShardCommand::Refund { .. } | ShardCommand::Rollback(_) => self.refund(command, receipt, false, drop),
             ShardCommand::Settle { receipt: of, at, ttl, charges, actual } => {
                 self.settle((*of, *at), *ttl, charges, actual, position, drop)
             }

@@ -10,8 +10,29 @@ use crate::ids::PolicyId;
 use crate::key::Fingerprint;
 use crate::limit::composite::longest_wait;
 use crate::policy::Mode;
+use crate::policy::PolicyDefs;
 use crate::units::{Cost, Micros, Stamp};
 use crate::{caps, reasons};
+
+impl DenialReason {
+    /// Returns whether a denial for this reason may start a block, under a policy with `block_for`.
+    #[doc(hidden)]
+    pub fn may_start_block(self) -> bool {
+        !matches!(self, DenialReason::Block | DenialReason::Floor)
+    }
+}
+
+impl Decision {
+    /// Returns whether a check may start a block under `policies`, if its peek got this decision.
+    #[doc(hidden)]
+    pub fn may_start_block(&self, policies: &PolicyDefs) -> bool {
+        self.limits.iter().any(|limit| {
+            !limit.shadow
+                && limit.reason().is_some_and(DenialReason::may_start_block)
+                && policies.get(limit.policy).is_some_and(|policy| policy.block_for.is_some())
+        })
+    }
+}
 
 impl Shard {
     /// Executes a [`Block`](crate::ShardCommand::Block).

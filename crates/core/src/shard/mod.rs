@@ -8,7 +8,8 @@
 //!   ones.
 //! - `keys` owns the table and the accounts of its memory. `installed` has the policies, and `assignments` the plans.
 //! - `check` evaluates and charges checks, with their `options`, and `blocking` locks keys out.
-//! - `undo` handles refunds, settlements and resets, unless the charge is `void`.
+//! - `undo` handles refunds, settlements and resets, unless the charge is `void`. A leader completes rollbacks from its
+//!   `recent_charges`.
 //! - `key_commands` adjusts and overrides keys, `plans` and `plan_sync` assign them, `recording` starts their usage
 //!   records, `credits` adds their lots, and `erase` removes them.
 //! - `session` and `idempotency` answer repeats, and `budgets` has the bounds of the memory.
@@ -40,6 +41,7 @@ mod plan_codec;
 mod plan_sync;
 mod plans;
 pub(crate) mod preview;
+pub(crate) mod recent_charges;
 mod recording;
 mod scoped_removals;
 mod session;

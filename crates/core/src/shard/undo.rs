@@ -5,10 +5,10 @@ use super::keys::resets::Reset;
 use super::keys::resolved::ResolvedLimits;
 use super::keys::states::Loaded;
 use crate::answer::mark::may_have_taken_credits;
-use crate::answer::{Answer, Refusal};
+use crate::answer::{Answer, Receipt, Refusal};
 use crate::answer::{Decision, LimitAnswer};
 use crate::codec::answer::invalid;
-use crate::command::Charge;
+use crate::command::{Charge, Rollback, ShardCommand};
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
 use crate::limit::{Reservation, State};
@@ -17,18 +17,19 @@ use crate::table::Key;
 use crate::units::{Cost, Micros, Stamp};
 
 impl Shard {
-    /// Refunds `charges`. A [rollback](crate::RecordOptions::is_rollback) that leaves any in a total lists those.
+    /// Executes `command`, a refund or a rollback that has the receipt `own`. With [`lists_kept`](crate::RecordOptions::is_rollback),
+    /// the answer lists the charges that stay in a total.
     ///
     /// Calls `unchanged` with the index of each charge that still counts in full: for lack of memory, or because its
     /// recorded total can no longer be lowered.
     pub(super) fn refund(
         &mut self,
-        (receipt, at): (Position, Stamp),
-        charges: &[Charge],
-        position: Position,
-        is_rollback: bool,
+        command: &ShardCommand,
+        own: &Receipt,
+        lists_kept: bool,
         mut unchanged: impl FnMut(usize),
     ) -> Answer {
+        let (receipt, at, charges) = command.as_refund().expect("the caller has matched a refund or a rollback");
         if self.is_lost(receipt, at) {
             return Answer::Undone(0);
         }
@@ -37,16 +38,18 @@ impl Shard {
         let mut kept = Decision { allowed: true, version: self.policy_version(), ..Decision::default() };
         for (ordinal, charge @ &Charge { policy, key, cost, .. }) in (0..).zip(charges) {
             let has_memory = self.keys.can_return_units(charge);
+            let taken =
+                command.rollback().map_or(Rollback::UNKNOWN, |it| it.taken_since(usize::from(ordinal), own.term));
             let changed = has_memory
-                && self.correct(charge, Cost::ZERO, (receipt, at), position, |algorithm, state, is_void| {
-                    !is_void && state.refund(algorithm, t, receipt, at, charge)
+                && self.correct(charge, Cost::ZERO, (receipt, at), own.position(), |algorithm, state, is_void| {
+                    !is_void && state.roll_back(algorithm, t, (receipt, at), charge, taken)
                 });
             undone += u16::from(changed);
             let is_kept = !changed && self.records_usage(policy);
             if is_kept || !has_memory {
                 unchanged(ordinal.into());
             }
-            if is_rollback && is_kept && cost > Cost::ZERO && self.keys.owns(key) {
+            if lists_kept && is_kept && cost > Cost::ZERO && self.keys.owns(key) {
                 kept.limits.push(LimitAnswer {
                     policy,
                     ordinal,
@@ -116,7 +119,7 @@ impl Shard {
         Answer::Undone(undone)
     }
 
-    /// Resets a key, and answers as [`ShardCommand::Clear`](crate::ShardCommand::Clear) describes.
+    /// Resets a key, and answers as [`ShardCommand::Clear`] describes.
     pub(super) fn clear(&mut self, policy: PolicyId, key: Fingerprint, position: Position) -> Result<Answer, Refusal> {
         let resolved = self.keys.resolve_key(policy, key)?;
         let effective = self.keys.effective(&resolved);

@@ -30,6 +30,7 @@ mod policy_files;
 mod replicas;
 mod requests;
 mod resizes;
+mod rollbacks;
 mod shares;
 mod splits;
 mod subscriptions;

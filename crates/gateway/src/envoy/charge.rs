@@ -5,7 +5,7 @@
 //! 1. Earlier reservations are settled, and negative hits are given back.
 //! 2. All hits are checked or reserved. Those that deny the request by themselves go together, 16 to a call.
 //! 3. A hit with its own cost that did not fit is counted past the limit. Under credits, its rule must have `past_use`.
-//! 4. If the request is denied or fails, its other charges are refunded. If it is admitted, shadow and quota hits that
+//! 4. If the request is denied or fails, its other charges are rolled back. If it is admitted, shadow and quota hits that
 //!    did not fit are counted past the limit.
 //!
 //! If several hits share a counter, steps 1 to 3 repeat, so that each sees the ones before it. The exception is a hit
@@ -178,7 +178,7 @@ impl<'a> Steps<'a> {
         let grants = std::mem::take(&mut self.grants);
         let refund = async |Grant { group, decision, reserved }| match reserved {
             Some(reserved) => (group, reserved.refund(self.limits()).await),
-            None => (group, self.client.refund(decision).await),
+            None => (group, self.client.refund(decision).rollback().await),
         };
         for (group, result) in join_all(grants.into_iter().map(refund)).await {
             if let Err(error) = result {

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_core::{Answer, CommandResult};
+use quorate_core::{Answer, CommandResult, PolicyDefs};
 use quorate_proto::convert::{CommandKind, frame_commands};
 use quorate_proto::v1;
 
@@ -36,8 +36,16 @@ pub(crate) struct FrameKeys {
     /// The place and the keys of each check and reservation, sorted by place. `None` if every command is a check whose
     /// place is the index of its only key.
     checks: Option<Vec<(u32, Range<usize>)>>,
+    prechecks: Option<Box<Prechecks>>,
     /// The bytes taken from the budget for long keys.
     charged_bytes: usize,
+}
+
+/// The peeks of a frame that count if their denial is the answer to a check.
+struct Prechecks {
+    /// In ascending order.
+    places: Vec<u32>,
+    policies: PolicyDefs,
 }
 
 impl KeyCollector {
@@ -61,12 +69,15 @@ impl KeyCollector {
     pub(crate) fn finish(
         self,
         frame: &v1::Frame,
+        policies: &PolicyDefs,
         hot_keys: &Arc<HotKeys>,
         arrived: Monotonic,
     ) -> Option<Box<FrameKeys>> {
         let KeyCollector { keys, text } = self;
         let is_plain = frame.operations.is_empty() && frame.places.is_empty() && frame.limit_counts.is_empty();
-        let checks = (!is_plain || !frame.flags.is_empty()).then(|| counted_checks(frame));
+        let mut places = Vec::new();
+        let checks = (!is_plain || !frame.flags.is_empty()).then(|| counted_checks(frame, &mut places));
+        let prechecks = (!places.is_empty()).then(|| Box::new(Prechecks { places, policies: policies.clone() }));
         if checks.as_ref().is_some_and(Vec::is_empty) {
             return None;
         }
@@ -75,19 +86,32 @@ impl KeyCollector {
         let fits =
             excess == 0 || hot_keys.pending_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok();
         let (text, charged_bytes) = if fits { (Some(text), excess) } else { (None, 0) };
-        Some(Box::new(FrameKeys { hot_keys: Arc::clone(hot_keys), arrived, keys, text, checks, charged_bytes }))
+        Some(Box::new(FrameKeys {
+            hot_keys: Arc::clone(hot_keys),
+            arrived,
+            keys,
+            text,
+            checks,
+            prechecks,
+            charged_bytes,
+        }))
     }
 }
 
-fn counted_checks(frame: &v1::Frame) -> Vec<(u32, Range<usize>)> {
+/// Returns [`FrameKeys::checks`], and adds the places of the prechecks among them to `prechecks`.
+fn counted_checks(frame: &v1::Frame, prechecks: &mut Vec<u32>) -> Vec<(u32, Range<usize>)> {
     let (mut checks, mut end) = (Vec::new(), 0);
     for command in frame_commands(frame) {
         let start = end;
         end += command.policies.len();
-        if matches!(command.kind, CommandKind::Check | CommandKind::Reserve) {
+        if command.is_precheck {
+            prechecks.push(command.place);
+        }
+        if command.is_precheck || matches!(command.kind, CommandKind::Check | CommandKind::Reserve) {
             checks.push((command.place, start..end));
         }
     }
+    prechecks.sort_unstable();
     checks.sort_unstable_by_key(|(place, _)| *place);
     checks
 }
@@ -98,6 +122,13 @@ impl FrameKeys {
         self.hot_keys.count(self.arrived, |counter| {
             for result in answers {
                 let Answer::Decision(decision) = &result.answer else { continue };
+                if let Some(prechecks) = &self.prechecks
+                    && prechecks.places.binary_search(&result.place).is_ok()
+                    && (decision.allowed || decision.may_start_block(&prechecks.policies))
+                {
+                    // The check itself follows.
+                    continue;
+                }
                 for answer in &decision.limits {
                     let Some(at) = self.index(result.place, answer.ordinal) else { continue };
                     let Some(&(hash, end)) = self.keys.get(at) else { continue };

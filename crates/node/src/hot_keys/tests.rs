@@ -48,7 +48,7 @@ fn collect(hot_keys: &Arc<HotKeys>, packer: FramePacker) -> Option<Box<FrameKeys
         Ok::<_, ()>(Fingerprint::default())
     };
     unpack_commands(&frame, hash).unwrap();
-    collector.finish(&frame, hot_keys, Monotonic(0))
+    collector.finish(&frame, &quorate_core::PolicyDefs::default(), hot_keys, Monotonic(0))
 }
 
 fn decided(place: u32, limits: &[LimitAnswer]) -> CommandResult {
@@ -220,4 +220,21 @@ fn switching_tracking_off_forgets_the_keys_of_that_policy() {
     assert_eq!(listed(&summary), [(2, "alice".to_owned(), 3, 3)]);
     let denials = hot_keys.denials(|policy| SECRET.hash(policy, b"alice"));
     assert_eq!(denials.iter().map(|key| (key.policy, key.count)).collect::<BTreeMap<_, _>>(), [(2, 3)].into());
+}
+
+#[test]
+fn precheck_counts_only_if_its_denial_is_the_answer() {
+    let (hot_keys, mut packer) = (tracker(1), FramePacker::default());
+    for (place, key) in (0..).zip(["denied", "allowed"]) {
+        packer.check(place, &[limit(1, key.as_bytes())], true, None);
+        packer.mark_precheck();
+    }
+    packer.check(2, &[limit(1, b"peeked")], true, None);
+    let mut answers = [false, true, false].map(|allowed| decided(0, &[answer(1, 0, allowed)]));
+    for (place, result) in (0..).zip(&mut answers) {
+        let Answer::Decision(decision) = &mut result.answer else { unreachable!() };
+        (result.place, decision.allowed) = (place, decision.limits[0].allowed);
+    }
+    collect(&hot_keys, packer).unwrap().count(&answers);
+    assert_eq!(listed(&hot_keys.summary(Monotonic(0), MINUTE, None)), [(1, "denied".to_owned(), 1, 1)]);
 }

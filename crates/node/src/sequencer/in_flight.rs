@@ -3,9 +3,11 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use quorate_core::{Applied, CommandList, Micros, ShardCommand, ShardEntry, ShardStep, Stamp};
+use quorate_core::{Applied, CommandList, Micros, RecentCharges, ShardCommand, ShardEntry, ShardStep, Stamp};
 
 use super::admission::{Sample, TimeoutUsage};
+use super::context::Context;
+use super::proposer::Proposer;
 use super::queue::QueuedFrame;
 use super::reply::{Failure, ReplySlot};
 use crate::caps;
@@ -134,11 +136,18 @@ pub(super) struct Pipeline {
     unsent: VecDeque<Proposal>,
     /// The estimated latency of the log without load, or 0 before the first sample.
     baseline_latency: Micros,
+    recent: RecentCharges,
 }
 
 impl Pipeline {
     /// Adds an entry. Only the entries that open and close the escrow may ignore [`is_full`](Self::is_full).
-    pub(super) fn push(&mut self, entry: ShardEntry, mut contents: Contents, now: Monotonic) {
+    pub(super) fn push<S: Proposer>(
+        &mut self,
+        context: &Context<S>,
+        mut entry: ShardEntry,
+        mut contents: Contents,
+        now: Monotonic,
+    ) {
         let Contents { groups, commands, .. } = contents;
         debug_assert!(
             commands <= quorate_core::caps::COMMANDS_PER_BATCH,
@@ -147,6 +156,10 @@ impl Pipeline {
         if contents.is_read {
             self.unsent.push_back(Proposal::ConfirmRead);
         } else {
+            if contents.may_restore_allowance {
+                context.shard.read(|shard, _| self.recent.complete_rollbacks(&mut entry, context.term, shard));
+            }
+            self.recent.record(&entry);
             // A typical command takes 22 bytes, and a frame's header about 12.
             let mut bytes = Vec::with_capacity(16 + 16 * groups + 22 * commands);
             entry.encode(&mut bytes);
@@ -214,7 +227,13 @@ impl Pipeline {
 /// Returns whether a command may restore allowance, or otherwise turn a denial into a grant.
 fn may_restore_allowance(command: &ShardCommand) -> bool {
     if quorate_core::planted!(DeniesPastRefund)
-        && matches!(command, ShardCommand::Refund { .. } | ShardCommand::Settle { .. } | ShardCommand::Reset { .. })
+        && matches!(
+            command,
+            ShardCommand::Refund { .. }
+                | ShardCommand::Rollback { .. }
+                | ShardCommand::Settle { .. }
+                | ShardCommand::Reset { .. }
+        )
     {
         return false;
     }

@@ -95,7 +95,7 @@ impl<S: Proposer> LeaderTerm<S> {
             && let Some((entry, contents)) = self.own.next(&mut self.context, &self.pipeline)
         {
             self.escrow.close(&mut self.context, &mut self.pipeline);
-            self.pipeline.push(entry, contents, self.context.now());
+            self.pipeline.push(&self.context, entry, contents, self.context.now());
         }
         let is_open = self.escrow.steps().is_some();
         let next_round = if is_open { self.advance_steps(rounds) } else { self.advance_batches(rounds) }.is_err();
@@ -193,7 +193,7 @@ impl<S: Proposer> LeaderTerm<S> {
         let groups = self.frames.drain(..count).map(|frame| contents.add_waiting(frame, stamp).group);
         let entry = ShardEntry::batch(self.own.version(), stamp, groups);
         self.context.queue.add_in_flight(contents.waiting_commands);
-        self.pipeline.push(entry, contents, now);
+        self.pipeline.push(&self.context, entry, contents, now);
     }
 
     /// Proposes a tick if one is due, and otherwise returns its time. An open escrow has ticks of its own.
@@ -214,7 +214,7 @@ impl<S: Proposer> LeaderTerm<S> {
             return Some(at);
         }
         let (entry, contents) = self.own.batch(&mut self.context, vec![ShardCommand::Tick]);
-        self.pipeline.push(entry, contents, self.context.now());
+        self.pipeline.push(&self.context, entry, contents, self.context.now());
         None
     }
 

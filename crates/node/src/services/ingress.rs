@@ -324,7 +324,7 @@ impl Ingress {
             reply.reply(Ok(refusals));
             return Ok(());
         }
-        let reply = reply.counting(keys.finish(frame, &self.hot_keys, arrived));
+        let reply = reply.counting(keys.finish(frame, &policies, &self.hot_keys, arrived));
         let reply = reply.timed(self.latency.start(arrived, applied));
         let first = head.first || head.frame.is_none();
         handle.sequencer.enqueue(QueuedFrame { group, from, arrived, deadline, first, reply });

@@ -91,6 +91,8 @@ pub(super) struct Record {
     /// `None` if the command only reserves the record of its correction.
     key: Option<IdempotencyKey>,
     options: Option<RecordOptions>,
+    /// Whether the command is a refund that the shard can execute as a rollback.
+    rolls_back: bool,
 }
 
 impl Record {
@@ -117,7 +119,8 @@ impl Record {
             Some(wire) if wire.transient => return Err(upgrading(shard)),
             _ => None,
         };
-        Ok(Record { key, options: options.filter(|options| key.is_some() || options.reserve.is_some()) })
+        let rolls_back = version >= ShardVersion::ROLLBACKS && options.as_ref().is_some_and(|it| it.is_rollback);
+        Ok(Record { key, rolls_back, options: options.filter(|options| key.is_some() || options.reserve.is_some()) })
     }
 
     /// Puts the only one of `commands` under the record. Without a command, the result claims the record.
@@ -128,6 +131,7 @@ impl Record {
         let key = self.key.unwrap_or(IdempotencyKey::new([0; 16], [0; 16], Retention::Key));
         let command = match (commands.pop(), commands.is_empty()) {
             (None, _) => Some(ShardCommand::claim(key)),
+            (Some((0, command)), true) if self.rolls_back => command.into_rollback().once(key),
             (Some((0, command)), true) => command.once(key),
             _ => None,
         };

@@ -13,6 +13,8 @@ use crate::v1::{self, operation::Operation};
 
 /// The bit of `Frame.flags` that marks a peek.
 pub(super) const PEEK: u32 = 1;
+/// The flag of a peek whose denial is the answer to a check.
+pub(super) const PRECHECK: u32 = 128;
 
 /// The header of a frame: the fields that apply to all its commands.
 ///
@@ -215,6 +217,20 @@ impl FramePacker {
         self.frame.flags.resize(self.checks, 0);
         self.frame.flags[self.checks - 1] |= HAS_REQUEST;
         self.frame.requests.push(v1::FrameRequest { place, request: Some(request) });
+    }
+
+    /// Marks the last check, a peek, as one whose denial is the answer to a check. Needs cluster version 7.
+    #[doc(hidden)]
+    pub fn mark_precheck(&mut self) {
+        let flags = &mut self.frame.flags[self.checks - 1];
+        debug_assert!(*flags & PEEK != 0, "a precheck is a peek");
+        *flags |= PRECHECK;
+    }
+
+    /// Adds the rollback of a granted check whose request was not admitted. Needs cluster version 7.
+    pub fn roll_back(&mut self, place: u32, receipt: &Receipt, charges: &[ChargeRef<'_>]) {
+        let refund = v1::Refund { receipt: Some(receipt_to_wire(receipt)), charges: charges_to_wire(charges) };
+        self.operation(place, Operation::Rollback(refund));
     }
 
     /// Adds a refund of a granted check.

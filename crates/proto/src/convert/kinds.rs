@@ -3,7 +3,7 @@
 use quorate_core::{PolicyId, caps};
 use smallvec::SmallVec;
 
-use super::frame::{PEEK, checks};
+use super::frame::{PEEK, PRECHECK, checks};
 use crate::v1::{self, operation::Operation};
 
 /// The effect of a command of a frame.
@@ -14,7 +14,7 @@ pub enum CommandKind {
     Check,
     /// A check that charges nothing.
     Peek,
-    /// A refund, or the release of a permit.
+    /// A refund, a rollback, or the release of a permit.
     Refund,
     /// A reservation or a lease.
     Reserve,
@@ -58,13 +58,16 @@ pub struct FrameCommand {
     pub kind: CommandKind,
     /// The policy of each of the command's keys, in order.
     pub policies: SmallVec<[PolicyId; 1]>,
+    /// Whether the command is a peek whose denial is the answer to a check.
+    #[doc(hidden)]
+    pub is_precheck: bool,
 }
 
 /// Returns the kind of a command other than a check.
 pub fn operation_kind(operation: &v1::Operation) -> CommandKind {
     match &operation.operation {
         None => CommandKind::Unknown,
-        Some(Operation::Refund(_)) => CommandKind::Refund,
+        Some(Operation::Refund(_) | Operation::Rollback(_)) => CommandKind::Refund,
         Some(Operation::Reserve(_) | Operation::ReserveWithLimits(_) | Operation::ReserveWithOptions(_)) => {
             CommandKind::Reserve
         }
@@ -99,12 +102,14 @@ pub fn frame_commands(frame: &v1::Frame) -> impl Iterator<Item = FrameCommand> +
             place: frame.places.get(at).copied().unwrap_or(at as u32),
             kind: if is_peek { CommandKind::Peek } else { CommandKind::Check },
             policies: policies.by_ref().take(count).collect(),
+            is_precheck: is_peek && frame.flags[at] & PRECHECK != 0,
         }
     });
     let operations = frame.operations.iter().map(|operation| FrameCommand {
         place: operation.place,
         kind: operation_kind(operation),
         policies: operation_policies(operation),
+        is_precheck: false,
     });
     checks.chain(operations).take(caps::COMMANDS_PER_FRAME)
 }
@@ -115,7 +120,9 @@ fn operation_policies(operation: &v1::Operation) -> SmallVec<[PolicyId; 1]> {
     };
     match &operation.operation {
         None | Some(Operation::OpenSession(_) | Operation::CloseSession(_)) => SmallVec::new(),
-        Some(Operation::Refund(refund) | Operation::Renew(refund)) => charged(&refund.charges),
+        Some(Operation::Refund(refund) | Operation::Rollback(refund) | Operation::Renew(refund)) => {
+            charged(&refund.charges)
+        }
         Some(Operation::Settle(settle)) => charged(&settle.charges),
         Some(
             Operation::Reserve(reserve)

@@ -10,7 +10,7 @@ use quorate_core::{
 use smallvec::SmallVec;
 
 use super::common::{check_length, check_optional_length, cost, decode_duration, mark_from_wire, receipt_from_wire};
-use super::frame::PEEK;
+use super::frame::{PEEK, PRECHECK};
 use super::limit_options::{MAX_FLAGS, OptionList, check_column_lengths, has_columns, read_columns, window_from_wire};
 use super::requests::{HAS_REQUEST, check_requests};
 use super::{FrameHead, Malformed};
@@ -195,7 +195,7 @@ fn unpack_checks<E>(
     for at in 0..checks {
         let place = frame.places.get(at).copied().unwrap_or(at as u32);
         places.insert("places", at, place)?;
-        let flags = frame.flags.get(at).map_or(0, |flags| flags & !HAS_REQUEST);
+        let flags = frame.flags.get(at).map_or(0, |flags| flags & !(HAS_REQUEST | PRECHECK));
         if flags > MAX_FLAGS {
             let problem = format!("unknown flag in {flags}; expected 0 to {MAX_FLAGS}");
             return Err(Malformed::at("flags", at, problem).into());
@@ -240,9 +240,10 @@ fn unpack_operation<E>(
     };
     Ok(match &operation.operation {
         None => return Err(Malformed::new("operation", "missing, or of an unknown kind").into()),
-        Some(Wire::Refund(refund)) => {
+        Some(kind @ (Wire::Refund(refund) | Wire::Rollback(refund))) => {
             let (receipt, at) = receipt(refund.receipt.as_ref())?;
-            ShardCommand::Refund { receipt, at, charges: unpack_charges(&refund.charges, hash)? }
+            let refund = ShardCommand::Refund { receipt, at, charges: unpack_charges(&refund.charges, hash)? };
+            if matches!(kind, Wire::Rollback(_)) { refund.into_rollback() } else { refund }
         }
         Some(Wire::Renew(renew)) => {
             let (receipt, _) = receipt(renew.receipt.as_ref())?;

@@ -47,7 +47,14 @@ impl Texts {
             |at: &Position, stamp: Stamp| Receipt { index: at.index, place: at.place, stamp, ..Receipt::default() };
         let mut packer = FramePacker::default();
         for (place, command) in commands {
-            match command {
+            match command.unwrapped() {
+                ShardCommand::Refund { receipt, at, charges } if command.rollback().is_some() => {
+                    packer.roll_back(
+                        *place,
+                        &receipt_at(receipt, *at),
+                        &charges.iter().map(charge).collect::<Vec<_>>(),
+                    );
+                }
                 ShardCommand::Check(check) => {
                     let limits: Vec<_> = check.limits.iter().map(limit).collect();
                     packer.check(*place, &limits, check.peek, check.max_delay);

@@ -26,6 +26,7 @@ const REMOVALS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures
 const LAG_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/lag.tar.gz");
 const ENDED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/ended.tar.gz");
 const CREDITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/credits.tar.gz");
+const ROLLBACKS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/rollbacks.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 const DAY_US: i64 = 86_400_000_000;
 
@@ -629,4 +630,40 @@ fn snapshot_in_the_credits_fixture_has_a_synced_change_a_revision_and_tombstones
 #[ignore = "writes tests/fixtures/credits.tar.gz"]
 fn write_credits_fixture() {
     write(CREDITS_FIXTURE, &quorate_law::credits_log().0);
+}
+
+#[test]
+fn rollbacks_in_their_fixture_return_the_refill() {
+    let (_, restored) = verified(ROLLBACKS_FIXTURE);
+    let status = restored.key_status(restored.stamp(), PolicyId(1), subject::fingerprint(0, 0));
+    assert_eq!(status.expect("the policy exists").remaining, 100 - 50 + 20 - 5);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/rollbacks.tar.gz"]
+fn write_rollbacks_fixture() {
+    let (version, policy, key) = (ShardVersion::ROLLBACKS, PolicyId(1), subject::fingerprint(0, 0));
+    let bucket = AlgorithmDef::TokenBucket { capacity: 100, refill: Rate { units: 1, period: Micros(1_000) } };
+    let change = replacement(&PolicyDefs::new(PolicyVersion(1), [PolicyDef::new("b", bucket).with_id(policy)]));
+    let cost = |units| Cost::new(units).expect("the cost is valid");
+    let take = |units| {
+        ShardCommand::Check(Check { limits: [Limit { policy, key, cost: cost(units) }].into(), ..Check::default() })
+    };
+    let roll_back = |place| {
+        let charges = [Charge { policy, key, cost: cost(10), mark: None }].into();
+        ShardCommand::Refund { receipt: Position { index: Index(3), place }, at: Stamp(1_000), charges }.into_rollback()
+    };
+    let once = roll_back(2).once(IdempotencyKey::new([1; 16], [2; 16], Retention::Handle(Stamp(DAY_US))));
+    let once = once.expect("a rollback can be idempotent");
+    let mut log = vec![ShardEntry::Upgrade(version), ShardEntry::Policies { stamp: Stamp(0), change }];
+    let mut recent = RecentCharges::default();
+    for (stamp, commands) in
+        [(1_000, vec![take(50), take(10), take(10)]), (21_000, vec![take(5), roll_back(1), once.clone(), once])]
+    {
+        let mut entry = ShardEntry::batch(version, Stamp(stamp), [CommandList::of(commands)]);
+        recent.complete_rollbacks(&mut entry, Term(1), &replayed(&log));
+        recent.record(&entry);
+        log.push(entry);
+    }
+    write(ROLLBACKS_FIXTURE, &log);
 }

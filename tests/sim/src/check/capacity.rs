@@ -202,7 +202,10 @@ impl Room {
         for command in entry.commands() {
             match command {
                 ShardCommand::Check(check) => policies.extend(check.limits.iter().map(|limit| limit.policy)),
-                ShardCommand::Tick | ShardCommand::Refund { .. } | ShardCommand::Reset { .. } => {}
+                ShardCommand::Tick
+                | ShardCommand::Refund { .. }
+                | ShardCommand::Rollback { .. }
+                | ShardCommand::Reset { .. } => {}
                 ShardCommand::OpenSession | ShardCommand::OpenNextSession | ShardCommand::CloseSession(_) => {}
                 // Other commands may take log bytes under any policy, or change the bounds.
                 _ => return false,

@@ -111,6 +111,7 @@ pub fn run(
     match never_over::check(ops, &replays, &wholes, &key_space) {
         Ok(results) => {
             report("never twice", never_twice::check(ops, &replays, &results.charged, &key_space));
+            report("all or nothing", all_or_nothing::check_allowances(ops, &logs, &replays, &results, coverage));
             report("corrected", corrected::counts(ops, &results.changed_limits));
             report("never over", results.check_wallets(&seen.accounts, &key_space));
             // These need the calls behind every logged command, also behind those that a backup holds.

@@ -37,7 +37,7 @@ pub fn check_corrections(logs: &Logs, wholes: &BTreeMap<ShardId, Whole>, flood: 
     for refused in refused(logs, wholes).filter(|refused| refused.full != Full::Table) {
         let ShardCommand::Idempotent(operation) = refused.command else { continue };
         let is_correction = match operation.command() {
-            Some(command) => matches!(command, ShardCommand::Refund { .. } | ShardCommand::Settle { .. }),
+            Some(command) => matches!(command.unwrapped(), ShardCommand::Refund { .. } | ShardCommand::Settle { .. }),
             None => matches!(operation.key().retention, Retention::Handle(_)),
         };
         if is_correction {

@@ -41,7 +41,7 @@ impl Records {
         };
         let first = self.by_id.get(&key.id).filter(|first| now < first.until);
         let is_new = first.is_none_or(|first| first.digest == key.digest && first.is_claim && !is_claim);
-        let corrected = match operation.command() {
+        let corrected = match operation.command().map(ShardCommand::unwrapped) {
             Some(ShardCommand::Refund { receipt, .. } | ShardCommand::Settle { receipt, .. }) => Some(*receipt),
             _ => None,
         };

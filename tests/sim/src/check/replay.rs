@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use quorate_core::{
     Fingerprint, Index, Limit, PolicyChange, PolicyDefs, PolicyId, Position, ShardCommand, ShardEntry, ShardId,
-    ShardVersion, caps,
+    ShardVersion, Term, caps,
 };
 use quorate_law::log_generator::install;
 
@@ -38,6 +38,8 @@ pub struct Replay {
     pub executed: BTreeMap<Position, (i64, ShardCommand)>,
     /// The [`operation`]s among the executed commands.
     pub operations: BTreeMap<Position, ShardCommand>,
+    /// The executed refunds that are rollbacks, each with the leader's bound for each of its keys.
+    pub rollbacks: HashMap<(Position, Fingerprint), u64>,
     /// The positions of the executed commands that an idempotent operation wrapped.
     pub wrapped: BTreeSet<Position>,
     /// The denials among them that left no record.
@@ -265,6 +267,11 @@ fn deduplicate(
                     replay.unstored.extend(is_unstored.then_some(at));
                 }
                 replay.executed.insert(at, (now, command.clone()));
+                if let Some(rollback) = logged.rollback() {
+                    for (nth, (_, key)) in logged.keys().enumerate() {
+                        replay.rollbacks.insert((at, key), rollback.taken_since(nth, Term(entry.term)));
+                    }
+                }
                 let operation = operation(&part).filter(|_| !is_full(at));
                 replay.operations.extend(operation.map(|operation| (at, operation.clone())));
                 match command {

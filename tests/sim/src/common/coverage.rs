@@ -84,6 +84,7 @@ pub enum Fault {
     GrantedEarly,
     EarlyGrantLost,
     EarlyGrantRefunded,
+    RefillRolledBack,
     LostGrantRefunded,
     EscrowClosed,
     Forfeited,

@@ -169,8 +169,8 @@ impl Plan {
                     | Theme::SplitRaces
                     | Theme::FullSplits
             );
-        // Odd seeds start on one of the four previous releases, and their first rolling restart is an upgrade.
-        let release = COMMANDS_VERSION - [0, 4, 0, 3, 0, 2, 0, 1][(options.seed % 8) as usize];
+        // Odd seeds start on one of the five previous releases, and their first rolling restart is an upgrade.
+        let release = COMMANDS_VERSION - [0, 5, 0, 4, 0, 3, 0, 2, 0, 5, 0, 4, 0, 1, 0, 1][(options.seed % 16) as usize];
         let has_short_queue = random.random_range(0..3) == 0 && !large && theme != Theme::Floods;
         let plan = Plan {
             nodes,
@@ -193,7 +193,7 @@ impl Plan {
             },
             mix: theme.draw_options(&mut SmallRng::seed_from_u64(!options.seed)),
             release: release.max(theme.oldest_version().get()),
-            // Only the even seeds are at a version that logs the lag after a forward step.
+            // The even seeds are certainly at a version that logs the lag after a forward step.
             common_step: match (theme, options.seed % 8) {
                 (Theme::Billing, 0 | 2 | 4) => Some(HOUR / 3),
                 (Theme::Billing, 6 | 7) => Some(-HOUR / 3),

@@ -18,6 +18,8 @@ mod lasting;
 mod nemesis;
 mod operator;
 mod overrides;
+#[cfg(test)]
+mod placement_tests;
 mod plans;
 mod recovery;
 mod restore;

@@ -5,6 +5,7 @@
 //!
 //! Invariant: all attempts of a call that may have been executed have the same kind of identity.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use prost::Message;
@@ -12,6 +13,7 @@ use quorate_proto::v1::{self, batched_call::Method};
 use tokio::time::Instant;
 
 use super::{Unary, micros, to_spec};
+use crate::dispatch::Dispatcher;
 use crate::transport::unary::Idempotency;
 use crate::transport::unary::random_key;
 use crate::{CheckSpec, Decision, Error, ErrorKind};
@@ -38,6 +40,7 @@ impl Identity {
 pub(super) struct Charge<'a> {
     unary: &'a Unary,
     identity: Identity,
+    started: Instant,
     deadline: Instant,
     /// The kind of error of an attempt in a frame that may have been executed.
     lost: Option<ErrorKind>,
@@ -65,7 +68,8 @@ impl Unary {
             // A resend after the record has expired would be charged again.
             timeout = self.request_ttl.map_or(timeout, |ttl| timeout.min(ttl / 2));
         }
-        Ok(Charge { unary: self, identity, deadline: Instant::now() + timeout, lost: None })
+        let started = Instant::now();
+        Ok(Charge { unary: self, identity, started, deadline: started + timeout, lost: None })
     }
 }
 
@@ -73,6 +77,35 @@ impl Charge<'_> {
     /// Returns the request ID with which the call was sent, if any.
     pub(super) fn into_request(self) -> Option<v1::RequestId> {
         self.identity.into_wire().0
+    }
+
+    /// Returns the client that prechecks a call of this many `limits`. A node cannot precheck a call with a generated ID,
+    /// because only its sender knows that it is no repeat.
+    fn prechecker(&self, limits: usize) -> Option<&Arc<Dispatcher>> {
+        let Unary { request_id, idempotency_key, generates_keys, is_retry, dispatcher, .. } = self.unary;
+        let is_new = *generates_keys && request_id.is_none() && idempotency_key.is_none() && !is_retry;
+        if is_new && limits > 1 { dispatcher.as_ref() } else { None }
+    }
+
+    /// Returns the denial of a call with these `limits`, if a precheck gets one.
+    pub(super) async fn try_precheck(&self, limits: &[v1::CallerLimit], max_delay_us: Option<u64>) -> Option<Decision> {
+        let dispatcher = self.prechecker(limits.len())?;
+        let call = v1::LimitsCheckRequest { limits: limits.to_vec(), max_delay_us, ..Default::default() };
+        let spec = to_spec(&call);
+        if !dispatcher.is_likely_denied(&spec, self.started) || !dispatcher.is_multi_shard(&spec) {
+            return None;
+        }
+        let denial = Box::pin(dispatcher.precheck(&spec, self.deadline)).await?;
+        self.unary.replayed.store(false, Ordering::Relaxed);
+        self.remember_denials(&denial);
+        Some(denial)
+    }
+
+    /// Remembers the keys that deny in the call's `decision`, for later prechecks.
+    pub(super) fn remember_denials(&self, decision: &Decision) {
+        if let Some(dispatcher) = self.prechecker(decision.limits.len()) {
+            dispatcher.remember_denied_keys(decision, self.started);
+        }
     }
 
     /// Returns the decision on `call`, if a frame of the caller's client gets one.
@@ -114,7 +147,7 @@ impl Charge<'_> {
         &mut self,
         method: impl Fn(Identity) -> Method,
     ) -> Result<(A, bool), Error> {
-        let Charge { unary, ref mut identity, deadline, lost } = *self;
+        let Charge { unary, ref mut identity, deadline, lost, .. } = *self;
         let mut may_skip_denial = !unary.is_retry && unary.keeps_denials.is_none();
         loop {
             let is_generated = unary.request_id.is_none() && matches!(identity, Identity::Request(_));

@@ -105,10 +105,14 @@ impl Unary {
             return self.checked(&call, (response, false));
         }
         let mut charge = self.charge()?;
+        if let Some(decision) = charge.try_precheck(&call.limits, call.max_delay_us).await {
+            return Ok(Checked { decision, refund: None, permit: None });
+        }
         let checked = match charge.try_frame(&call).await {
             Some(decision) => Checked { decision, refund: None, permit: None },
             None => self.checked(&call, Box::pin(charge.send::<v1::LimitsCheckResponse>(method)).await?)?,
         };
+        charge.remember_denials(&checked.decision);
         let stored = match (&checked.refund, charge.into_request()) {
             (Some(handle), _) => StoredCharge::Handle(handle.clone()),
             (None, None) => StoredCharge::Unrefundable,
@@ -127,10 +131,16 @@ impl Unary {
                 false => Method::Reserve(call),
             }
         };
-        let (response, replayed) = self.charge()?.send::<v1::ReserveResponse>(method).await?;
+        let mut charge = self.charge()?;
+        if let Some(decision) = charge.try_precheck(&call.limits, None).await {
+            return Ok(Reserved { decision, handle: None });
+        }
+        let (response, replayed) = charge.send::<v1::ReserveResponse>(method).await?;
         let handle = self.handle(response.handle, &call.limits);
         let stored = handle.clone().map_or(StoredCharge::Unrefundable, StoredCharge::Handle);
-        Ok(Reserved { decision: self.decision(response.decision, replayed, response.ended)?.stored_as(stored), handle })
+        let decision = self.decision(response.decision, replayed, response.ended)?;
+        charge.remember_denials(&decision);
+        Ok(Reserved { decision: decision.stored_as(stored), handle })
     }
 
     pub(crate) async fn adjust(&self, limit: Limit<'_>, units: i64) -> Result<Adjusted, Error> {

@@ -4,7 +4,7 @@
 //! The shard is created on first use and then kept, so that charges from one outage still count in the next. A change
 //! of the policies or of the share is installed like a new policy set in a real shard: keys keep their usage.
 //! Calendars, blocks, permits and callers' limits work on the share as they do on the whole. Of the cluster's overrides
-//! and blocks, only the [`Lockouts`] are known.
+//! and blocks, only the lockouts that this client has seen are known.
 //!
 //! Invariants:
 //! - When a token bucket's share shrinks, usage beyond the smaller capacity is forgotten. So the share may grow again
@@ -27,11 +27,11 @@ use quorate_core::{
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use super::lockouts::Lockouts;
 use super::share::{LocalShare, scale_policy};
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::error::{Error, ErrorKind, unexpected_response};
+use crate::local::denied_keys::DeniedKeys;
 use crate::queue::frame::KeyCommand;
 use crate::time::{ClusterTime, to_micros};
 use crate::types::charge::LimitCharge;
@@ -47,7 +47,8 @@ pub(super) struct LocalLimiter {
     id: Term,
     secrets: (RingSecret, TableSecret),
     table: Mutex<Option<Box<Table>>>,
-    pub(super) lockouts: Lockouts,
+    /// The policies and keys that this client has seen locked out, by a block or by a limit of 0.
+    pub(super) lockouts: DeniedKeys,
 }
 
 #[derive(Debug)]
@@ -89,7 +90,7 @@ impl LocalLimiter {
             bytes
         };
         let secrets = (RingSecret(secret()), TableSecret(secret()));
-        LocalLimiter { id, secrets, table: Mutex::new(None), lockouts: Lockouts::new(jitter.seed()) }
+        LocalLimiter { id, secrets, table: Mutex::new(None), lockouts: DeniedKeys::new(jitter.seed()) }
     }
 
     /// Decides the limits of `spec` at the indexes `ordinals`, as a reservation if `reserve` holds a TTL. The ordinals
@@ -115,7 +116,7 @@ impl LocalLimiter {
         table.update(policies, topology, &share_of, stamp);
         let is_locked_out = |limit: &check_spec::Limit<'_>| {
             limit.cost > 0
-                && self.lockouts.contains(limit.policy, &limit.key, now)
+                && self.lockouts.contains_any([limit.name()], now)
                 && policies.named(limit.policy).is_some_and(|policy| policy.mode == Mode::Enforce)
         };
         let is_denied = |at: &usize| table.is_denied(&limits[*at]) || is_locked_out(&spec.limits[ordinals[*at]]);
@@ -157,7 +158,11 @@ impl LocalLimiter {
         time: &ClusterTime,
         now: Instant,
     ) -> Option<CommandResult> {
-        let (KeyCommand::Refund(part) | KeyCommand::Renew(part) | KeyCommand::Settle { part, .. }) = operation else {
+        let (KeyCommand::Refund(part)
+        | KeyCommand::Rollback(part)
+        | KeyCommand::Renew(part)
+        | KeyCommand::Settle { part, .. }) = operation
+        else {
             return None;
         };
         if part.receipt.shard != LOCAL_SHARD {

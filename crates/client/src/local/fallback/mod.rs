@@ -13,7 +13,6 @@
 //! Invariant: the fallback never replaces a response from the cluster.
 
 mod limiter;
-mod lockouts;
 mod share;
 
 use std::collections::HashMap;
@@ -24,10 +23,10 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use self::limiter::LocalLimiter;
-use self::lockouts::Lockouts;
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::error::Error;
+use crate::local::denied_keys::DeniedKeys;
 use crate::queue::frame::KeyCommand;
 use crate::queue::routes::Routes;
 use crate::telemetry::log_sampler::PolicyLogSamplers;
@@ -100,7 +99,7 @@ impl Fallbacks {
     }
 
     /// Returns the keys that the `local` fallback denies whatever their share.
-    pub(crate) fn lockouts(&self) -> &Lockouts {
+    pub(crate) fn lockouts(&self) -> &DeniedKeys {
         &self.local.lockouts
     }
 

@@ -49,9 +49,9 @@ impl Shard {
     ) -> Answer {
         let mut unchanged = Vec::new();
         let note = |index| unchanged.push(index);
-        let (answer, charges, actual) = match command {
-            ShardCommand::Refund { receipt: of, at, charges } if self.owns_anchor(command) => {
-                (self.refund((*of, *at), charges, receipt.position(), false, note), &charges[..], &[][..])
+        let (answer, charges, actual) = match command.unwrapped() {
+            ShardCommand::Refund { charges, .. } if self.owns_anchor(command) => {
+                (self.refund(command, receipt, false, note), &charges[..], &[][..])
             }
             ShardCommand::Settle { receipt: of, at, ttl, charges, actual } if self.owns_anchor(command) => {
                 (self.settle((*of, *at), *ttl, charges, actual, receipt.position(), note), &charges[..], &actual[..])

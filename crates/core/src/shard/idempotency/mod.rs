@@ -155,10 +155,10 @@ impl Shard {
             return refuse(full);
         }
         let answer = match command {
-            Some(refund @ ShardCommand::Refund { receipt: of, at, charges })
+            Some(refund @ (ShardCommand::Refund { .. } | ShardCommand::Rollback(_)))
                 if options.is_some_and(|options| options.is_rollback) && self.owns_anchor(refund) =>
             {
-                self.refund((*of, *at), charges, receipt.position(), true, drop)
+                self.refund(refund, receipt, true, drop)
             }
             Some(command)
                 if reports_ends

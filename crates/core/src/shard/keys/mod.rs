@@ -7,6 +7,7 @@
 //! policy's generation, and the time at which the sweep is due.
 
 pub(super) mod eviction;
+mod expiries;
 mod fast_path;
 mod reassign;
 pub(super) mod resets;
@@ -18,6 +19,7 @@ pub(super) mod sweep;
 
 use std::collections::BTreeMap;
 
+use self::expiries::Expiries;
 use self::resets::{Reset, Resets};
 use self::shares::Refusals;
 use self::sweep::Sweep;
@@ -54,6 +56,8 @@ pub(super) struct Keys {
     pub(super) evicted: u64,
     /// For operators only. Not replicated state.
     pub(super) refusals: Refusals,
+    /// For the leader's rollbacks only. Not replicated state.
+    expiries: Expiries,
     /// Whether the sweep also advances with logical time. Not replicated state: only an offline replay turns it off.
     pub(super) sweeps_by_time: bool,
 }
@@ -74,6 +78,7 @@ impl Keys {
             sweep: Sweep::default(),
             evicted: 0,
             refusals: Refusals::default(),
+            expiries: Expiries::default(),
             sweeps_by_time: true,
         }
     }
@@ -86,6 +91,7 @@ impl Keys {
             installed: self.installed.clone(),
             assignments: self.assignments.clone(),
             refusals: Refusals::default(),
+            expiries: Expiries::default(),
             ..*self
         }
     }

@@ -142,6 +142,7 @@ impl Keys {
             }
             state = state.tidy(&self.base(resolved), self.installed.policy(resolved.policy_index), self.stamp);
         }
+        self.note_expiries(resolved, &state);
         let old_generation = origin.map(|origin| origin.generation);
         let drops_equal = origin.is_none() || !self.has_shares();
         let droppable_at = self.droppable_at(resolved, &state, drops_equal);

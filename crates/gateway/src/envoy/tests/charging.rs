@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
+
 use super::*;
 
 const SHADOW: &str = "  - {key: soft, shadow_mode: true, rate_limit: {unit: day, requests_per_unit: 2}}\n";
@@ -212,4 +214,25 @@ async fn outage_follows_on_unavailable() {
     service.cluster.set_unavailable(true);
     assert_eq!(service.call(request("ten=a")).await.unwrap_err().code(), tonic::Code::Unknown);
     service.expect(&[("bucket=a", "OK -")]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn denied_request_in_steps_does_not_drain_a_bucket() {
+    let service = Service::new("  - {key: soft, shadow_mode: true, rate_limit: {policy: bucket}}\n").await;
+    service.expect(&[("soft=a one=a", "OK 1 0")]).await;
+    service.cluster.set_slow(Duration::from_millis(10));
+    let refill = async {
+        while service.cluster.granted("bucket", "d|soft=a") < 2 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        assert_eq!(service.cluster.corrected("bucket", "d|soft=a"), 0);
+        service.cluster.advance(Duration::from_secs(1));
+    };
+    let (answer, ()) = tokio::join!(
+        service.ask("soft=a one=a"),
+        tokio::time::timeout(Duration::from_secs(1), refill).map(Result::unwrap)
+    );
+    assert_eq!(answer, "OVER_LIMIT 1 over");
+    service.cluster.advance(Duration::from_secs(59));
+    assert_eq!(service.cluster.remaining("bucket", "d|soft=a"), Some(2));
 }

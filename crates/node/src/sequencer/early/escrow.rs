@@ -177,7 +177,7 @@ impl Escrow {
             Some(policies) => ShardEntry::OpenEscrowFor { stamp, policies },
             None => ShardEntry::OpenEscrow { stamp },
         };
-        pipeline.push(entry, Contents::default(), now);
+        pipeline.push(context, entry, Contents::default(), now);
         context.separate_stamps();
         (self.phase, self.handover_delay, self.active) = (Phase::Opening, Some(delay), active);
     }
@@ -193,7 +193,7 @@ impl Escrow {
 
     fn propose_close<S: Proposer>(&mut self, context: &mut Context<S>, pipeline: &mut Pipeline) {
         let sequence = self.steps.as_mut().map_or(1, |steps| steps.flush(context, pipeline));
-        pipeline.push(ShardEntry::CloseEscrow { sequence }, Contents::default(), context.now());
+        pipeline.push(context, ShardEntry::CloseEscrow { sequence }, Contents::default(), context.now());
         self.phase = Phase::Closing;
         if quorate_core::planted!(EarlyGrantAfterClose) {
             return;
@@ -209,7 +209,7 @@ impl Escrow {
         let left = horizon.map_or(0, |horizon| horizon.0 - stamp.0 + 1).max(0);
         self.phase = Phase::Forfeiting { due_at: now + Duration::from_micros(left as u64) };
         if left == 0 {
-            pipeline.push(ShardEntry::Forfeit { stamp }, Contents::default(), monotonic);
+            pipeline.push(context, ShardEntry::Forfeit { stamp }, Contents::default(), monotonic);
         }
     }
 

@@ -203,7 +203,7 @@ impl Steps {
         if !self.pending.steps.is_empty() {
             let Pending { steps, contents, .. } = std::mem::take(&mut self.pending);
             self.pending.steps.reserve(steps.len());
-            pipeline.push(ShardEntry::escrowed(self.sequence, steps), contents, context.now());
+            pipeline.push(context, ShardEntry::escrowed(self.sequence, steps), contents, context.now());
             self.sequence += 1;
             context.separate_stamps();
             context.queue.clear_staged();

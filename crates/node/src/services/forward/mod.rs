@@ -28,7 +28,7 @@ use std::sync::atomic::AtomicU64;
 
 use futures::FutureExt as _;
 use prost::Message;
-use quorate_client::task;
+use quorate_client::{DeniedKeys, task};
 use quorate_core::{Cost, PolicyDef, ShardId, ShardVersion, Stamp};
 use quorate_proto::{trailers, v1};
 use tokio::time::Instant;
@@ -56,6 +56,8 @@ pub(super) struct Forwarder {
     pub(super) ingress: Arc<Ingress>,
     /// The number of changes that have come without an ID.
     pub(super) changes: AtomicU64,
+    /// The keys that have denied a call on several shards, by their table hashes.
+    denied_keys: DeniedKeys,
 }
 
 /// One call of `Keys`, `Limits` or `Plans`, on the node that received it.
@@ -76,6 +78,11 @@ impl fmt::Debug for Forwarder {
 }
 
 impl Forwarder {
+    pub(super) fn new(cluster: Arc<dyn Cluster>, ingress: Arc<Ingress>) -> Forwarder {
+        // Table hashes are keyed already, so they need no seed.
+        Forwarder { cluster, ingress, changes: 0.into(), denied_keys: DeniedKeys::new(0) }
+    }
+
     /// Starts a call of the node's own, which has every right.
     pub(super) fn own_call(self: &Arc<Self>, state: Arc<ControlState>, deadline: Instant) -> Call {
         Call { forwarder: Arc::clone(self), state, access: Access::default(), deadline, _allotment: None }
@@ -186,6 +193,10 @@ impl Call {
     /// Returns whether the cluster has request IDs, and with them a quota for denials.
     pub(super) fn has_request_ids(&self) -> bool {
         Feature::REQUEST_IDS.ensure_allowed(self.state.cluster_version).is_ok()
+    }
+
+    pub(super) fn denied_keys(&self) -> &DeniedKeys {
+        &self.forwarder.denied_keys
     }
 
     /// Returns the ring hash of `key`.

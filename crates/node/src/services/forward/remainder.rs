@@ -80,11 +80,8 @@ impl Remainders {
     /// Creates the sender for the node behind `cluster`, which owns `ingress`.
     pub(crate) fn new(cluster: Weak<dyn Cluster>, ingress: Weak<Ingress>) -> Remainders {
         Remainders(Arc::new(move |remainder, first, deadline| {
-            let forwarder = cluster.upgrade().zip(ingress.upgrade()).map(|(cluster, ingress)| Forwarder {
-                cluster,
-                ingress,
-                changes: 0.into(),
-            });
+            let forwarder =
+                cluster.upgrade().zip(ingress.upgrade()).map(|(cluster, ingress)| Forwarder::new(cluster, ingress));
             forward(forwarder, remainder, first, deadline).boxed()
         }))
     }
@@ -220,6 +217,8 @@ fn correction_to_wire(command: &ShardCommand) -> Option<Command> {
     };
     Some(match command {
         ShardCommand::Refund { receipt, at, charges } => Command::Refund(grant(*receipt, *at, charges)),
+        // After a split, a rollback is an ordinary refund.
+        ShardCommand::Rollback { .. } => return correction_to_wire(command.unwrapped()),
         ShardCommand::Renew { receipt, charges } => Command::Renew(grant(*receipt, Stamp(0), charges)),
         ShardCommand::Settle { receipt, at, ttl, charges, actual } => Command::Settle(v1::Settlement {
             grant: Some(grant(*receipt, *at, charges)),

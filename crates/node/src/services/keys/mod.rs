@@ -59,7 +59,7 @@ impl<C> Clone for Keys<C> {
 impl<C: Cluster> Keys<C> {
     /// Creates the service for the node behind `cluster`, whose shards `ingress` serves.
     pub fn new(cluster: Arc<C>, ingress: Arc<Ingress>) -> Keys<C> {
-        Keys { forwarder: Arc::new(Forwarder { cluster, ingress, changes: 0.into() }), cluster: PhantomData }
+        Keys { forwarder: Arc::new(Forwarder::new(cluster, ingress)), cluster: PhantomData }
     }
 
     /// Handles a call that another node has forwarded. The future resolves to the response body or an error message.

@@ -1,7 +1,7 @@
 //! Decides a check or a reservation on one shard or several, and divides it again if a split comes in between.
 //!
 //! ```text
-//!  no key ─────────────────► one command, or rounds in a private scope
+//!  no key ─────────────────► one command, or a precheck and rounds in a private scope
 //!  one part, on the key's home shard ─► one command under the key's own record
 //!  otherwise ─► claim the key ─► divide by the claim's layout ─► one command, or rounds
 //! ```
@@ -14,8 +14,8 @@ use tonic::Status;
 
 use super::denials::is_wasted;
 use super::multi_shard::Outcome;
-use super::records::{CallId, Scope, Step};
-use super::sharded::ShardedCheck;
+use super::records::{CallId, Step};
+use super::sharded::{Ask, ShardedCheck};
 use crate::random::Random;
 use crate::services::forward::errors::{DIVIDED, has_reason};
 use crate::services::forward::{Call, Denials, RetrySafety};
@@ -27,10 +27,9 @@ impl Call {
     /// Evaluates `check` without charging anything.
     pub(super) async fn peek(&mut self, mut check: ShardedCheck) -> Result<Decisions, Status> {
         loop {
-            let peeks = check
-                .parts
-                .iter()
-                .map(|part| self.decide(&check, part, part.hash, true, RetrySafety::Idempotent, Denials::default()));
+            let peeks = check.parts.iter().map(|part| {
+                self.decide(&check, part, part.hash, Ask::Peek, RetrySafety::Idempotent, Denials::default())
+            });
             match try_join_all(peeks).await {
                 Err(status) if has_reason(&status, DIVIDED) => check = self.divide_again(check).await?,
                 peeked => return Ok((check, peeked?.into_iter().map(Outcome::Peeked).collect())),
@@ -74,8 +73,10 @@ impl Call {
                 scope = (!self.needs_no_claim(&check, &key)?).then_some(claimed);
             }
             let [part] = &check.parts[..] else {
-                let scope = scope.unwrap_or_else(|| Scope::private(random, self.now(), check.layout));
-                return self.run_rounds(check, scope, 0).await;
+                return match scope {
+                    Some(scope) => self.run_rounds(check, scope, 0).await,
+                    None => Box::pin(self.run_without_id(check, random)).await,
+                };
             };
             let (to, safety) = match (scope, key) {
                 (Some(scope), _) => (part.hash, RetrySafety::Deduplicated(scope.record(Step::Execute, 0, part.shard))),
@@ -83,7 +84,7 @@ impl Call {
                 (None, None) => (part.hash, RetrySafety::AtMostOnce),
             };
             let denials = Denials { skip: key.is_some_and(|key| key.skips_denial), provisional: false };
-            match self.decide(&check, part, to, false, safety, denials).await {
+            match self.decide(&check, part, to, Ask::Charge, safety, denials).await {
                 Err(status) if has_reason(&status, DIVIDED) => check = self.divide_again(check).await?,
                 decided => return Ok((check, vec![Outcome::Decided(decided?)])),
             }

@@ -17,6 +17,7 @@ mod ended;
 mod execute;
 mod handle;
 mod multi_shard;
+mod precheck;
 mod records;
 mod refund_check;
 mod requests;

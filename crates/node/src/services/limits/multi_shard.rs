@@ -37,7 +37,7 @@ use tonic::Status;
 
 use super::execute::Decisions;
 use super::records::{Scope, Step};
-use super::sharded::{Decided, Part, ShardedCheck};
+use super::sharded::{Ask, Decided, Part, ShardedCheck};
 use crate::caps;
 use crate::services::forward::errors::{DIVIDED, charged, has_reason, is_record_expired, may_have_charged};
 use crate::services::forward::{Call, Denials, Outgoing, RetrySafety};
@@ -221,13 +221,13 @@ impl Round {
     }
 
     async fn peek(&self, part: &Part, safety: RetrySafety, denials: Denials) -> Outcome {
-        let peeked = self.call.decide(&self.check, part, part.hash, true, safety, denials).await;
+        let peeked = self.call.decide(&self.check, part, part.hash, Ask::Peek, safety, denials).await;
         peeked.map_or_else(Outcome::Failed, Outcome::Peeked)
     }
 
     async fn execute(&self, part: &Part, denials: Denials) -> Outcome {
         let safety = self.retry_safety(Step::Execute, part);
-        let decided = self.call.decide(&self.check, part, part.hash, false, safety, denials).await;
+        let decided = self.call.decide(&self.check, part, part.hash, Ask::Charge, safety, denials).await;
         decided.map_or_else(Outcome::Failed, Outcome::Decided)
     }
 

@@ -39,6 +39,15 @@ pub(super) enum ChargeKind {
     Reserve { ttl: Micros },
 }
 
+/// The way in which a shard is asked about its part.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ask {
+    Charge,
+    Peek,
+    /// A peek whose denial is the answer to the call. Needs cluster version 7.
+    Precheck,
+}
+
 /// The limits of one shard.
 #[derive(Clone)]
 pub(super) struct Part {
@@ -60,7 +69,7 @@ pub(super) struct RoutedLimit {
     /// Whether a recorded total has kept the charge of a round that was rolled back.
     pub(super) is_kept: bool,
     policy: PolicyId,
-    fingerprint: Fingerprint,
+    pub(super) fingerprint: Fingerprint,
 }
 
 /// A shard's decision on its part.
@@ -215,7 +224,7 @@ impl Call {
         check: &ShardedCheck,
         part: &Part,
         to: u64,
-        peek: bool,
+        ask: Ask,
         safety: RetrySafety,
         denials: Denials,
     ) -> Result<Decided, Status> {
@@ -225,6 +234,7 @@ impl Call {
             cost: Cost::new(limit.cost()).unwrap_or(Cost::MAX),
         });
         let limits: Vec<LimitRef<'_>> = limits.collect();
+        let peek = ask != Ask::Charge;
         let mut packer = FramePacker::default();
         match check.kind {
             ChargeKind::Check { max_delay } => packer.check(0, &limits, peek, max_delay),
@@ -232,6 +242,9 @@ impl Call {
             ChargeKind::Reserve { ttl } => packer.reserve(0, &limits, ttl),
         }
         packer.supply(part.limits.iter().map(|limit| limit.request.options()));
+        if ask == Ask::Precheck {
+            packer.mark_precheck();
+        }
         let permits = (0..).zip(&part.limits).filter(|(_, limit)| limit.is_concurrency).map(|(index, limit)| {
             let Fingerprint { ring: ring_hash, table: table_hash } = limit.fingerprint;
             v1::HashedCharge { ring_hash, table_hash, index, ..v1::HashedCharge::default() }

@@ -147,6 +147,7 @@ fn commands(policy: u32) -> Vec<(String, v1::Frame, &'static str)> {
         let (frame, roles) = match &*name {
             "place" => continue,
             "refund" => (frame_of(Operation::Refund(refund.clone())), CHECKS),
+            "rollback" => (frame_of(Operation::Rollback(refund.clone())), CHECKS),
             "renew" => (frame_of(Operation::Renew(refund.clone())), CHECKS),
             "reserve" => (frame_of(Operation::Reserve(reserve.clone())), CHECKS),
             "reserve_with_limits" => (frame_of(Operation::ReserveWithLimits(reserve.clone())), CHECKS),

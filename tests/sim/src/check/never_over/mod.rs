@@ -57,12 +57,29 @@ pub struct ModelResults {
     pub totals: HashMap<Fingerprint, Vec<(Time, u128)>>,
     /// The final state of the keys whose policies have credits.
     pub wallets: HashMap<Fingerprint, Prepaid>,
+    /// The refunds and rollbacks of each shard's token buckets.
+    pub bucket_refunds: BTreeMap<ShardId, Vec<BucketRefund>>,
     /// The rare events that the model met.
     pub coverage: Coverage,
     /// The first incorrect wait time. It is stored instead of returned, so that it does not hide other violations.
     pub wrong_wait: Option<String>,
     /// The first opening of an escrow that earlier forfeits forbid. It is stored for the same reason.
     pub wrong_opening: Option<String>,
+}
+
+/// The refund or rollback of a token bucket's charge that is neither held nor void.
+#[derive(Debug)]
+pub struct BucketRefund {
+    /// The position of the refund.
+    pub at: Position,
+    /// The position of the charge.
+    pub receipt: Position,
+    /// The bucket's key.
+    pub key: Fingerprint,
+    /// The model's record of the charge.
+    pub charge: quorate_law::Charge,
+    /// The bucket just before the refund.
+    pub before: Key,
 }
 
 /// A call's index, the call, and one shard's part of its decision.
@@ -135,9 +152,9 @@ pub fn check(
                 }
                 (false, _) => {
                     let loss = whole.and_then(|whole| whole.losses.get(position));
-                    model.follow_loss(now, command, loss, replay).and_then(|()| {
-                        model.execute(*position, now, (command, replay.operations.get(position)), answer, key_space)
-                    })
+                    model
+                        .follow_loss(now, command, loss, replay)
+                        .and_then(|()| model.execute(*position, now, (command, replay), answer, key_space))
                 }
             };
             results.record(place, answer, comparison)?;
@@ -156,6 +173,7 @@ pub fn check(
             }
         }
         results.coverage.merge(&model.coverage);
+        results.bucket_refunds.insert(*shard, model.bucket_refunds);
         results.adjusted.extend(model.adjusted.into_iter().map(|(position, key)| ((*shard, position), key)));
         results.charged.extend(model.charged.into_iter().map(|position| (*shard, position)));
         for (position, counts) in model.renewed {

@@ -12,7 +12,7 @@ use super::decision::Request;
 use super::key::KeyState;
 use super::prepaid::Prepaid;
 use super::total::Total;
-use super::{CallPart, Comparison};
+use super::{BucketRefund, CallPart, Comparison};
 use crate::check::periods::Period;
 use crate::check::replay::{LostGrant, Replay};
 use crate::check::traffic::limit_of;
@@ -43,6 +43,7 @@ pub(super) struct Model {
     pub(super) adjusted: HashMap<Position, Key>,
     /// The number of permits that each renewal moved, by the position of the original charge.
     pub(super) renewed: HashMap<Position, Vec<usize>>,
+    pub(super) bucket_refunds: Vec<BucketRefund>,
     pub(super) coverage: Coverage,
     pub(super) events: u64,
     /// The keys that have ever been evicted.
@@ -81,11 +82,12 @@ impl Model {
         &mut self,
         at: Position,
         now: Time,
-        (command, operation): (&ShardCommand, Option<&ShardCommand>),
+        (command, replay): (&ShardCommand, &Replay),
         answer: Option<&CallPart<'_>>,
         key_space: &KeySpace,
     ) -> Comparison {
         self.now = now;
+        let operation = replay.operations.get(&at);
         let options = &operation.map(options_of).unwrap_or_default();
         if let Some((_, op, part)) = answer {
             self.check_request(command, options, op, &part.receipt, key_space)?;
@@ -102,11 +104,13 @@ impl Model {
                 return self.check(at, now, Request { check, options, ttl: Some(*ttl) }, part);
             }
             ShardCommand::Refund { receipt, charges, .. } => {
-                charges.iter().for_each(|charge| self.correct(*receipt, charge, None));
+                for charge in charges {
+                    self.refund(at, *receipt, charge, replay.rollbacks.get(&(at, charge.key)).copied())?;
+                }
             }
             ShardCommand::Settle { receipt, charges, actual, .. } => {
                 for (charge, actual) in charges.iter().zip(actual) {
-                    self.correct(*receipt, charge, Some(actual.get()));
+                    self.correct(*receipt, charge, Some(actual.get()), None);
                 }
             }
             ShardCommand::Reset { policy, key } => {
@@ -398,8 +402,27 @@ impl Model {
         self.key(policy, key, self.now)?.prepaid.as_deref_mut()
     }
 
-    /// Settles `charge` at `actual` or else refunds it, and counts whether the key changed.
-    fn correct(&mut self, receipt: Position, charge: &Charge, actual: Option<u64>) {
+    /// Executes the refund `at` that position. With the leader's bound `taken`, it is a rollback.
+    fn refund(&mut self, at: Position, receipt: Position, charge: &Charge, taken: Option<u64>) -> CheckResult {
+        let place = (charge.policy, charge.key);
+        let open = self.open.get(&(receipt, charge.policy, charge.key)).cloned();
+        if let Some(open) = open.filter(|_| !self.skipped.contains(&place))
+            && let Some(before) = self.key(charge.policy, charge.key, self.now).map(|key| key.reference.clone())
+            && let Some(exact) = before.taken_since(&open)
+        {
+            if taken.is_some_and(|taken| taken < exact) {
+                return Err(format!(
+                    "the rollback of {open:?} allows for {taken:?} later units, but {exact} were charged"
+                ));
+            }
+            self.bucket_refunds.push(BucketRefund { at, receipt, key: charge.key, charge: open, before });
+        }
+        self.correct(receipt, charge, None, taken);
+        Ok(())
+    }
+
+    /// Settles `charge` at `actual`, rolls it back with `taken`, or else refunds it, and counts whether the key changed.
+    fn correct(&mut self, receipt: Position, charge: &Charge, actual: Option<u64>, taken: Option<u64>) {
         let (now, coverage) = (self.now, self.coverage.clone());
         // A key with credits is never skipped for lack of memory.
         if let Some(prepaid) = self.prepaid(charge.policy, charge.key) {
@@ -413,9 +436,10 @@ impl Model {
         }
         let has_expired = actual.is_some() && open.expires.is_some_and(|expires| expires <= self.now);
         let units = if has_expired { 0 } else { actual.unwrap_or(0) as i64 - open.cost as i64 };
-        let usual = |key: &mut Key| match actual {
-            Some(actual) => key.settle(&open, actual),
-            None => key.refund(&open),
+        let usual = |key: &mut Key| match (actual, taken) {
+            (Some(actual), _) => key.settle(&open, actual),
+            (None, Some(taken)) => key.roll_back(&open, taken),
+            (None, None) => key.refund(&open),
         };
         let Some(key) = self.key(charge.policy, charge.key, self.now) else { return };
         let changed = if let Some(total) = &mut key.total {

@@ -1,5 +1,7 @@
 //! Checks on two shards, interrupted at every step.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -147,5 +149,23 @@ async fn node_with_a_wrong_clock_charges_once_and_refunds_a_denial() {
             let answer = cluster.check(&two_limits(&cluster, second_cost), "").await.unwrap();
             assert_eq!((is_allowed(&answer), used(&cluster)), (allowed, [10, 5]), "off by {error_seconds} s");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_without_a_key_peeks_first_after_a_denial() {
+    for (version, expected) in [(7, [2, 3, 2, 4, 2]), (6, [2, 3, 3, 2, 2])] {
+        let cluster = MemoryCluster::at(quorate_core::ShardVersion::for_cluster(version));
+        let (service, commands) = (cluster.service(), Arc::new(AtomicU32::new(0)));
+        let counter = Arc::clone(&commands);
+        cluster.set_network(move |_, command| {
+            counter.fetch_add(command.command.is_some().into(), Ordering::Relaxed);
+            PROMPT
+        });
+        for (cost, expected) in [1, 100, 100, 1, 1].into_iter().zip(expected) {
+            let response = service.check(Request::new(request(&two_limits(&cluster, cost), ""))).await.unwrap();
+            assert_eq!((is_allowed(response.get_ref()), commands.swap(0, Ordering::Relaxed)), (cost == 1, expected));
+        }
+        assert_eq!(used(&cluster), [30, 3]);
     }
 }
