@@ -1,4 +1,4 @@
-// Combines the rate limit headers of stacked middleware, as nested tower layers do.
+// Combines the rate limit headers of stacked middleware.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
@@ -37,6 +37,7 @@ function joined(earlier, own, reportedQuota) {
 
 /**
  * Returns the headers to set on `response`, so that it reports the denial or else the tightest limit, and lists all limits.
+ * On a tie, the earlier middleware's limit stays.
  * @param {Api.Decision} decision
  * @param {Api.HeaderSource} [response]
  * @returns {Record<string, string>}
@@ -46,7 +47,7 @@ function stackedHeaders(decision, response) {
   if (!response) return headers;
   for (const prefix of PREFIXES) {
     const remaining = `${prefix}-remaining`;
-    if (decision.allowed && Number(response.getHeader(remaining) ?? Infinity) < Number(headers[remaining])) {
+    if (decision.allowed && Number(response.getHeader(remaining) ?? Infinity) <= Number(headers[remaining])) {
       for (const part of ["limit", "remaining", "reset"]) delete headers[`${prefix}-${part}`];
     }
   }

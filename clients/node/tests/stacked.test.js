@@ -54,7 +54,7 @@ for (const { dialects, groups } of styles) {
       for (let sent = 0; sent < vector.requests; sent++) response = await fetch(url);
       const { "retry-after": wait = null, ...headers } = limitHeaders(response, startMs, dialects.includes("x-ratelimit-epoch"));
       const deniedBy = response.ok ? [] : (await response.json()).policies;
-      const expectedHeaders = Object.assign({}, ...groups.map((group) => vector.headers[group]));
+      const expectedHeaders = Object.assign({}, ...groups.map((group) => (vector.headers_keeping_outer ?? vector.headers)[group]));
       const name = `${framework}: ${vector.name}`;
       assert.deepEqual(
         [name, response.status, wait, deniedBy, headers],

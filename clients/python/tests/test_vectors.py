@@ -57,7 +57,8 @@ def test_stacked_limits(build: Build, fake: FakeCluster, client: Client, style: 
             name: int(value) if value.isdigit() else sorted(value.split(", "))
             for name, value in limit_headers(response).items()
         }
-        expected = {name: value for group in style["groups"] for name, value in case["headers"][group].items()}
+        headers = case["headers"] if build in (wsgi, asgi) else case.get("headers_keeping_outer", case["headers"])
+        expected = {name: value for group in style["groups"] for name, value in headers[group].items()}
         if "x-ratelimit-epoch" in style["dialects"]:
             now = found.pop("x-ratelimit-reset") - expected.pop("x-ratelimit-reset")
             assert started <= now <= time.time() + 1, case["name"]

@@ -43,16 +43,15 @@ class Admitted(NamedTuple):
     responder: Responder
 
     def rate_limit_headers(self, status: int, present: Iterable[tuple[str, str]]) -> Headers:
-        """Returns the rate limit headers to set on a response to which outer limits have added `present`."""
-        # The tightest limit shows, and the inner one on a tie. The responder would keep the one that is present.
-        ties = [(name, str(self.decision.remaining)) for name in ("x-ratelimit-remaining", "ratelimit-remaining")]
-        outer = [one for one in present if _is_rate_limit(one) and one not in ties]
-        return self.responder.headers(self.decision, status, outer)
+        """Returns the rate limit headers for a response that has `present`.
+
+        Of nested limits, the tightest shows. On a tie, the one in `present` stays.
+        """
+        return self.responder.headers(self.decision, status, [one for one in present if _is_rate_limit(one)])
 
     def all_headers(self, status: int, present: Headers) -> Headers:
         """Returns all headers of a response that has `present` from the application and from inner limits."""
-        limits = self.responder.headers(self.decision, status, [one for one in present if _is_rate_limit(one)])
-        return [one for one in present if not _is_rate_limit(one)] + limits
+        return [one for one in present if not _is_rate_limit(one)] + self.rate_limit_headers(status, present)
 
 
 class Rejected(NamedTuple):
