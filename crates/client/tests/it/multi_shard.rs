@@ -109,6 +109,8 @@ async fn check_many_and_peeks_can_span_shards() {
 async fn canceled_check_leaves_nothing_charged() {
     let (fake, client, one, other) = start().await;
     for wait in 0..8 {
+        // A key that was denied before would only be peeked at.
+        let other = format!("{{{other}}}{wait}");
         // Each response takes 30 ms, so the cancellation falls before the responses, at them, or during the refund.
         fake.set_slow(Duration::from_millis(30));
         let check = client.check_all([limit("ten", &one).cost(3), limit("ten", &other).cost(11)]);

@@ -40,7 +40,8 @@ impl Service {
     async fn check(&self, policy: &'static str, cost: u64) -> (bool, u128) {
         let start = Instant::now();
         let decision = self.client.check_all(self.limits(policy, cost)).await.unwrap();
-        assert!(decision.limits.len() == 2 && decision.limits.iter().all(|limit| limit.charged == decision.allowed));
+        let charged = Vec::from_iter(decision.limits.iter().map(|limit| limit.charged));
+        assert_eq!(charged, [decision.allowed && cost > 0, decision.allowed]);
         (decision.allowed, start.elapsed().as_millis() / ROUND_TRIP.as_millis())
     }
 

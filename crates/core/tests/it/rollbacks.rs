@@ -123,7 +123,7 @@ fn rollback_returns_nothing_that_was_taken_later() {
     let fixed = ShardCommand::from_check(check(1, 50), CheckKind::Reserve(Micros(60_000 * MS)), &[fixed]);
     let with_id = take(50).once(IdempotencyKey::new([1; 16], [2; 16], Retention::Key)).unwrap();
     for command in [take(50), adjust(50), fixed, with_id, set_override(1, "capacity = 150", None)] {
-        assert_eq!(returned(|_| {}, |it| it.propose([command.clone()])), 0, "{command:?} in flight");
+        assert_eq!(returned(|_| {}, |it| it.propose([take(1), command.clone()])), 0, "{command:?} in flight");
         assert_eq!(returned(|_| {}, |it| _ = it.run(command.clone())), 0, "{command:?}");
     }
 }
@@ -136,8 +136,17 @@ fn rollback_returns_nothing_that_time_alone_has_taken() {
             leader.now += 5_000 * MS;
             leader.fail_over();
         };
-        assert_eq!(returned(long_before, |_| {}), 0, "{command:?}");
-        assert_eq!(returned(long_before, |it| _ = it.run(take(1))), 0, "{command:?}, after the state has lost it");
+        let in_use = |leader: &mut Leader| {
+            leader.now -= 2 * MS;
+            leader.run(take(5));
+            leader.now += 2 * MS;
+        };
+        let used_again = |leader: &mut Leader| {
+            in_use(leader);
+            leader.run(take(1));
+        };
+        assert_eq!(returned(long_before, in_use), 0, "{command:?}");
+        assert_eq!(returned(long_before, used_again), 0, "{command:?}, after the state has lost it");
     }
 }
 
@@ -158,6 +167,9 @@ fn rollback_returns_nothing_of_a_larger_plan() {
         }
         leader.now = 2 * MS;
         let grant = leader.run(take.clone());
+        // A full bucket would stay full under the new plan.
+        leader.now = 18 * MS;
+        leader.run(take.clone());
         leader.now = 20 * MS;
         if !is_scheduled {
             leader.run(subject::plan_command(upgrade.clone()).with_top_up(false).into());
@@ -166,7 +178,7 @@ fn rollback_returns_nothing_of_a_larger_plan() {
         let charges = [Charge { policy: POLICY, key, cost, mark: None }].into();
         leader.run(ShardCommand::Refund { receipt: grant.position(), at: grant.stamp, charges }.into_rollback());
         let status = leader.shard.key_status(Stamp(leader.now), POLICY, key).unwrap();
-        assert_eq!((status.limit, status.remaining), (200, 90 + u64::from(is_scheduled)));
+        assert_eq!((status.limit, status.remaining), (200, 82));
     }
 }
 

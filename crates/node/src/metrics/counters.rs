@@ -83,8 +83,8 @@ impl ShardMetrics {
                     self.lease_slices[usize::from(!is_granted)].fetch_add(1, Ordering::Relaxed);
                     true
                 }
-                // A change of credits and the reading of a revision are answered in the form of a decision.
-                _ => !matches!(command, ShardCommand::Credit(_) | ShardCommand::Assign(_)),
+                // Other commands, such as a block, may be answered in the form of a decision.
+                check => check.is_some(),
             }
         });
         self.count_verdicts(decided.map(|(_, answer)| answer), in_force);

@@ -147,9 +147,10 @@ fn operations_are_counted_by_kind_and_only_checks_as_decisions() {
     let plain = check(&[1], false);
     let ShardCommand::Check(check) = plain.clone() else { unreachable!() };
     let lease = ShardCommand::Lease { check, ttl: Micros(1_000_000) };
-    let commands = CommandList::of([adjust(1, -1), plain, adjust(1, 1), adjust(1, 1), adjust(9, 1), lease]);
-    let entry = ShardEntry::batch(ShardVersion::ESCROW, Stamp(2), [commands]);
-    leader.shard.apply_log_entry(Term(1), Index(2), &ShardEntry::Upgrade(ShardVersion::ESCROW), true).unwrap();
+    let block = ShardCommand::block(PolicyId(1), Fingerprint::default(), Micros(1_000_000));
+    let commands = CommandList::of([adjust(1, -1), plain, adjust(1, 1), adjust(1, 1), adjust(9, 1), lease, block]);
+    let entry = ShardEntry::batch(ShardVersion::NEWEST, Stamp(2), [commands]);
+    leader.shard.apply_log_entry(Term(1), Index(2), &ShardEntry::Upgrade(ShardVersion::NEWEST), true).unwrap();
     let applied = leader.shard.apply_log_entry(Term(1), Index(3), &entry, true).unwrap();
     leader.tally.count_steps(Index(3), entry.steps(), &applied, leader.shard.policy_defs());
     let expected = [

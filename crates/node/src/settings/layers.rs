@@ -39,8 +39,8 @@ pub struct Given {
 /// Maximum number of characters of an invalid name or value that a message quotes.
 const QUOTED_CHARS: usize = 80;
 
-/// `QUORATE_*` variables that are not settings: the argument parser or the `quorate` CLI reads them.
-const OTHER_VARIABLES: [&str; 3] = ["QUORATE_CONFIG", "QUORATE_ENDPOINTS", "QUORATE_TIMEOUT"];
+/// `QUORATE_*` variables that are not settings: the argument parser, the `quorate` CLI or a client reads them.
+const OTHER_VARIABLES: [&str; 4] = ["QUORATE_CONFIG", "QUORATE_ENDPOINTS", "QUORATE_TIMEOUT", "QUORATE_URL"];
 /// Prefixes of the clients' variables for credentials and contexts, which a node ignores.
 const CLIENT_PREFIXES: [&str; 4] = ["QUORATE_TLS_", "QUORATE_TOKEN", "QUORATE_CONTEXT", "QUORATE_CLI_"];
 /// The settings that name the node's PEM files.

@@ -44,7 +44,12 @@ election_min_ms = 900.5
 [rafd]
 x = 1
 ";
-    let env = [("QUORATE_LOG_SEGMENT_BITES", "1"), ("QUORATE_INSECURE", "maybe"), ("QUORATE_ENDPOINTS", "a:1")];
+    let env = [
+        ("QUORATE_LOG_SEGMENT_BITES", "1"),
+        ("QUORATE_INSECURE", "maybe"),
+        ("QUORATE_ENDPOINTS", "a:1"),
+        ("QUORATE_URL", "http://a"),
+    ];
     assert_eq!(
         problems(file, &env, &[("threads", "0")]),
         "\

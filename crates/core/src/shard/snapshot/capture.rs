@@ -6,7 +6,8 @@ use super::block::{BLOCK_TARGET_BYTES, BlockWriter, MAGIC};
 use super::keys::KeyWriter;
 use super::sections::{
     ANNOTATED_KEYS, CREDITED_KEYS, END, FINAL_KEYS, FINAL_VERSION, FRAMES, HEAD, LAG, LATER_VERSION, PLANNED_KEYS,
-    POLICIES, RESETS, SCOPED_TIMELINES, SESSIONS, VERSION, VERSION_6, put_frame, put_head, put_policies, put_session,
+    POLICIES, RESETS, SCOPED_TIMELINES, SESSIONS, VERSION, VERSION_6, VERSION_7, put_frame, put_head, put_policies,
+    put_session,
 };
 use super::{escrow, fractions, idempotency, lineage, past_options, plans};
 use crate::codec::entry::put_lag;
@@ -116,7 +117,7 @@ impl CapturedState {
             plans::write_final(&mut blocks, shard)?;
         }
         if shard.version() >= ShardVersion::TIME_LAG {
-            put_uint(&mut blocks.payload, shard.version().get().into());
+            put_uint(&mut blocks.payload, ShardVersion::TIME_LAG.get().into());
             blocks.flush(VERSION_6)?;
             put_lag(&mut blocks.payload, shard.lag);
             blocks.flush(LAG)?;
@@ -124,6 +125,10 @@ impl CapturedState {
             idempotency::write_corrections(&mut blocks, shard)?;
             plans::write_credit_options(&mut blocks, shard)?;
             keys.write(&mut blocks, CREDITED_KEYS)?;
+        }
+        if shard.version() >= ShardVersion::ROLLBACKS {
+            put_uint(&mut blocks.payload, ShardVersion::ROLLBACKS.get().into());
+            blocks.flush(VERSION_7)?;
         }
         blocks.payload.extend_from_slice(&keys.omitted.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

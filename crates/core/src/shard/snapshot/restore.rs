@@ -15,7 +15,7 @@ use super::sections::{
 };
 use super::sections::{
     CORRECTIONS, CREDIT_OPTIONS, CREDIT_PAST_OPTIONS, CREDITED_KEYS, FINAL_OPTIONS, FINAL_PAST_OPTIONS, LAG,
-    MEMBER_SWEEP, SCOPED_TIMELINES, TIMELINES, VERSION_6,
+    MEMBER_SWEEP, SCOPED_TIMELINES, TIMELINES, VERSION_6, VERSION_7,
 };
 use super::{escrow, idempotency, lineage, plans};
 use crate::codec::entry::get_lag;
@@ -66,7 +66,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=CREDITED_KEYS).contains(&section) {
+        if (HEAD..=VERSION_7).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -90,6 +90,7 @@ impl Restorer {
                     | VERSION_6
                     | LAG
                     | CREDIT_OPTIONS
+                    | VERSION_7
             );
             self.next_section = section + u32::from(is_single);
         }
@@ -135,7 +136,7 @@ impl Restorer {
                     }
                 }
             }
-            VERSION | LATER_VERSION | FINAL_VERSION | VERSION_6 => {
+            VERSION | LATER_VERSION | FINAL_VERSION | VERSION_6 | VERSION_7 => {
                 let number = from.uint()?;
                 shard.set_version(ShardVersion::from_stored(number).ok_or(DecodeError::Version(number))?);
             }

@@ -219,6 +219,8 @@ async fn outage_follows_on_unavailable() {
 #[tokio::test(start_paused = true)]
 async fn denied_request_in_steps_does_not_drain_a_bucket() {
     let service = Service::new("  - {key: soft, shadow_mode: true, rate_limit: {policy: bucket}}\n").await;
+    // The rollback of a charge from the instant of a policy change is a refund.
+    service.cluster.advance(Duration::from_secs(1));
     service.expect(&[("soft=a one=a", "OK 1 0")]).await;
     service.cluster.set_slow(Duration::from_millis(10));
     let refill = async {

@@ -33,19 +33,21 @@ struct Observed {
     allowances: Vec<(u64, Option<i64>)>,
 }
 
-/// Makes the [`CALLS`], each `repeats` times, and returns their answers too.
+/// Makes the [`CALLS`], and returns their answers too. With a `scale` above 1, each unit becomes that many calls of one unit,
+/// which makes the keys hot.
 async fn run(
     service: &Service,
     by: Coordinator,
     pair: [&str; 2],
-    repeats: usize,
+    scale: usize,
     is_spread: bool,
 ) -> (Observed, Vec<Answer>) {
     let name = format!("{by:?}/{pair:?}/{is_spread}");
     let policies = [format!("user-{}", pair[0]), format!("shared-{}", pair[1])];
     let shared = service.key_on(1, &name);
     let (mut verdicts, mut all, mut first_grants) = (Vec::new(), Vec::new(), Vec::new());
-    for (number, (user, cost)) in CALLS.into_iter().flat_map(|call| vec![call; repeats]).enumerate() {
+    let scaled = |(user, cost)| if scale == 1 { vec![(user, cost)] } else { vec![(user, 1); scale * cost as usize] };
+    for (number, (user, cost)) in CALLS.into_iter().flat_map(scaled).enumerate() {
         let user = service.key_on(if is_spread { 2 + user % 2 } else { 1 }, &format!("{name}/{user}"));
         let limits = [(&*policies[0], &*user), (&*policies[1], &*shared)];
         let answers = service.check(by, limits, cost, format!("{name}/{number}")).await.unwrap();
@@ -127,13 +129,13 @@ fn placement_changes_no_outcome_under_lockouts() {
 
 #[test]
 fn placement_changes_no_outcome_under_escrow() {
-    let runs = compare(Some(("escrow", "50%")), 2, &[Coordinator::Client, Coordinator::NodeWithRequestId]);
+    let runs = compare(Some(("escrow", "50%")), 1, &[Coordinator::Client, Coordinator::NodeWithRequestId]);
     assert!(runs.iter().flatten().any(|answer| answer.is_early));
 }
 
 #[test]
 fn placement_changes_no_outcome_under_leases() {
-    let runs = compare(Some(("lease", "25%")), 8, &[Coordinator::Client]);
+    let runs = compare(Some(("lease", "25%")), 6, &[Coordinator::Client]);
     // The grants of one slice share its receipt.
     let is_leased = |calls: &[Answer]| calls[0].charged && calls[2].charged && calls[0].stamp_us == calls[2].stamp_us;
     assert!(runs.iter().any(|answers| answers.windows(3).any(is_leased)));
