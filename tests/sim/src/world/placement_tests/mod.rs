@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use quorate_client::{Client, limit};
+use quorate_client::{Client, ClientBuilder, limit};
 use quorate_core::policy::file::parse_file;
 use quorate_proto::convert::def_to_wire;
 use quorate_proto::v1;
@@ -45,8 +45,8 @@ struct Answer {
     is_early: bool,
 }
 
-/// Calls `test` with a healthy cluster that has these `policies`, and with a client of default settings.
-fn with_cluster(nodes: usize, policies: &str, test: impl FnOnce(&mut World, Service)) {
+/// Calls `test` with a healthy cluster that has these `policies`, and with the client that `builder` makes.
+fn with_cluster(nodes: usize, policies: &str, builder: ClientBuilder, test: impl FnOnce(&mut World, Service)) {
     quorate_node::raft::runtime::seed_thread(Some(2));
     let mut world =
         World::new(&Options { seed: 2, theme: Some(Theme::Sick), nodes: Some(nodes), ..Options::default() });
@@ -62,7 +62,7 @@ fn with_cluster(nodes: usize, policies: &str, test: impl FnOnce(&mut World, Serv
     assert!(world.apply_until_done(0, &v1::PolicyApplyRequest { policies, ..Default::default() }));
     let wire = world.client(0).wire;
     let service = world.finish(async move {
-        let builder = Client::builder().endpoints((0..nodes).map(address));
+        let builder = builder.endpoints((0..nodes).map(address));
         Service { client: builder.connect_over(Arc::new(wire.clone()), 1).await.unwrap(), wire }
     });
     world.run_for(500_000);

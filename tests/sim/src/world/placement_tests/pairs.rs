@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use futures::future::{join, join_all};
+use quorate_client::Client;
 use tokio::time::sleep;
 
 use super::{Answer, Coordinator, Service, with_cluster};
@@ -85,7 +86,9 @@ fn compare(option: Option<(&str, &str)>, scale: u64, coordinators: &'static [Coo
         pairs.extend(others.map(|other| [name, other.0]));
     }
     let mut answers = Vec::new();
-    with_cluster(1, &format!("policy = [{policies}]"), |world, service| {
+    // A cached denial would repeat the verdicts of an earlier call, and reach no coordinator.
+    let builder = Client::builder().remember_denials(Duration::ZERO);
+    with_cluster(1, &format!("policy = [{policies}]"), builder, |world, service| {
         answers = world.finish(async move {
             let service = &service;
             let mut comparisons = Vec::new();

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_client::limit;
+use quorate_client::{Client, limit};
 use tokio::time::{Instant, sleep_until};
 
 use super::{Coordinator, Service, with_cluster};
@@ -68,7 +68,7 @@ fn assert_within_limit(mut stamps: Vec<i64>) {
 #[test]
 fn denied_users_take_nothing_from_honest_ones() {
     let calls = if is_long() { 20_000 } else { 600 };
-    with_cluster(3, &policies(""), |world, service| {
+    with_cluster(3, &policies(""), Client::builder(), |world, service| {
         for by in [Coordinator::Client, Coordinator::Node, Coordinator::NodeWithRequestId] {
             for users in [10, 10_000] {
                 let served = world.finish(flood(service.clone(), by, users, calls, 20));
@@ -82,7 +82,7 @@ fn denied_users_take_nothing_from_honest_ones() {
 fn rollbacks_keep_an_overloaded_bucket_within_its_limit_through_failovers() {
     let (calls, kills) = if is_long() { (24_000, 3) } else { (5_000, 1) };
     for options in ["", ", escrow = '20%'"] {
-        with_cluster(3, &policies(options), |world, service| {
+        with_cluster(3, &policies(options), Client::builder(), |world, service| {
             let mut last_kill_us = 0;
             let flooding = world.clients.spawn(flood(service.clone(), Coordinator::Client, 10_000, calls, 4));
             for kill in 0..kills {
