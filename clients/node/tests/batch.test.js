@@ -168,6 +168,17 @@ test("a package that is loaded under fake timers works with them, and after them
   assert.equal(stdout, "140 140 deadline deadline\n");
 });
 
+test("calls that wait for a slow probe keep a program alive under fake timers", async (context) => {
+  const { url, probes } = await start(context, { isCold: true, onProbe: (response) => setTimeout(answerProbe, 200, response) });
+  const program = `require("node:test").mock.timers.enable();
+    performance.now = () => 0;
+    const client = new (require("..").Client)({ url: "${url}", timeoutMs: 60000 });
+    const check = async () => (await client.check("p", "k")).allowed;
+    check().then(() => Promise.all([check(), check()])).then((all) => console.log(all.join()));`;
+  const { stdout } = await promisify(execFile)(process.execPath, ["--eval", program], { cwd: __dirname, timeout: 60_000 });
+  assert.deepEqual([stdout, probes.length], ["true,true\n", 1]);
+});
+
 test("a batch that may have run is not repeated, and opens no breaker", async (context) => {
   for (const [status, code] of [[0, "unavailable"], [504, "unavailable"], [408, "protocol"], [200, "protocol"]]) {
     const onBatch = (_, response) => (status ? response.writeHead(status).end("{}\n") : response.destroy());

@@ -90,7 +90,8 @@ class Batching {
     };
     rootContext.runInAsyncScope(() => {
       this.#endpoint.post("batch", headers, PROBE_BODY, stop, {
-        isBackground: true,
+        // The timers of waiting calls may be a test's fake ones, which keep no process alive.
+        unawaited: this.#firstProbe,
         start: (received) => (status = received),
         read: (more) => {
           text += more;

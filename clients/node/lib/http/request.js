@@ -21,7 +21,7 @@ const MAX_RESPONSE_CHARACTERS = 64 * 2 ** 20;
  * @property {(text: string) => boolean} read Returns whether it needs more.
  * @property {() => void} end
  * @property {(cause: unknown, isSent: boolean) => void} fail
- * @property {boolean} [isBackground] Whether the process may exit before the response.
+ * @property {Stop} [unawaited] Once this has aborted, the process may exit before the response.
  */
 
 /**
@@ -69,10 +69,12 @@ class Endpoint {
     let isFinished = false;
     /** @type {ReturnType<typeof setTimeout> | undefined} */
     let timer;
+    const unref = () => request.socket.unref();
     const finish = () => {
       isFinished = true;
       clearTimeout(timer);
       stop.removeEventListener("abort", fail);
+      receiver.unawaited?.removeEventListener("abort", unref);
     };
     /** @type {(cause?: unknown) => void} */
     const fail = (cause) => {
@@ -93,7 +95,8 @@ class Endpoint {
     request.on("error", fail);
     request.on("socket", (/** @type {any} */ socket) => {
       if (isFinished) return;
-      if (receiver.isBackground) socket.unref();
+      if (receiver.unawaited?.aborted) unref();
+      else receiver.unawaited?.addEventListener("abort", unref);
       if (!request.reusedSocket) {
         timer = setTimeout(fail, CONNECT_TIMEOUT_MS, new Error(`no connection in ${CONNECT_TIMEOUT_MS} ms`));
         socket.setNoDelay(true).once(protocol === "https:" ? "secureConnect" : "connect", write);
