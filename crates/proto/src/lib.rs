@@ -9,6 +9,8 @@ mod compat;
 pub mod convert;
 pub mod framing;
 pub mod problem;
+#[doc(hidden)]
+pub mod rpc;
 pub mod trailers;
 
 /// Version 1 of the protocol.
@@ -16,7 +18,7 @@ pub mod trailers;
 /// Messages gain fields in later releases, so end a struct literal with `..Default::default()`.
 #[allow(missing_docs, clippy::all, unreachable_pub)]
 pub mod v1 {
-    tonic::include_proto!("quorate.v1");
+    include!("generated/quorate.v1.rs");
 }
 
 /// Metadata key whose value is a cluster ID (32 hex digits). On a request it names the cluster that the caller expects;
@@ -38,8 +40,8 @@ pub const BATCHED_CALLS: usize = 64;
 
 /// The generated `Shaped` impls, which the codec uses to count the parts of a message.
 mod shapes {
-    include!(concat!(env!("OUT_DIR"), "/shapes.rs"));
+    include!("generated/shapes.rs");
 }
 
 /// The encoded `FileDescriptorSet` of all `.proto` files, for gRPC reflection.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
