@@ -1,7 +1,7 @@
 """Draws the SVG files in `docs/diagrams`.
 
-    cargo build --release --bin quorate
-    python3 docs/book/diagrams.py target/release/quorate
+    cargo build --features dev --bin quorate
+    python3 docs/book/diagrams.py target/debug/quorate
 
 The algorithms and the billing period show the answers of `quorate backtest`, which needs no cluster.
 

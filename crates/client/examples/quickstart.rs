@@ -1,4 +1,4 @@
-//! Makes one check and prints the decision. Start a cluster first: `cargo run --release --bin quorated -- dev`.
+//! Makes one check and prints the decision. Start a cluster first: `cargo run --features dev --bin quorated -- dev`.
 
 #![allow(clippy::print_stdout)]
 

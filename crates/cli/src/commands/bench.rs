@@ -177,6 +177,7 @@ async fn bench_url(global: &Global, url: String, args: &BenchArgs) -> Outcome {
     }
     let duration = args.duration.unwrap_or(Duration::from_secs(10));
     let plan = url::UrlWorkload { duration, requests: args.checks, timeout: global.timeout };
+    warn_if_unoptimized();
     let state = Arc::new(url::Run::default());
     let so_far = || state.tally(|tally| (tally.answered(), tally.failed()));
     let elapsed = tokio::select! {
@@ -212,6 +213,7 @@ async fn bench(global: &Global, policy: String, args: &BenchArgs) -> Outcome {
     while checkers.len() < clients {
         checkers.push(checker.with_new_client(global).await?);
     }
+    warn_if_unoptimized();
     let state = Arc::new(Run::default());
     let (own_before, others_before) = (cpu::own(), others()?);
     let keys = |caller: usize| {
@@ -239,6 +241,15 @@ async fn bench(global: &Global, policy: String, args: &BenchArgs) -> Outcome {
     match checker.last_failure() {
         Some(failure) if tally.decided() == 0 || failure.code == Code::NotPermitted => Err(failure),
         _ => Ok(Code::Ok),
+    }
+}
+
+fn warn_if_unoptimized() {
+    if cfg!(debug_assertions) {
+        note(
+            "warning: this build is unoptimized, so its rates and latencies are misleading; \
+             for production and benchmarks, build with `cargo build --profile dist --locked`",
+        );
     }
 }
 

@@ -7,6 +7,8 @@
 //! | `toml`, `python` | writes the file that the first line names |
 //! | `console` | runs each `$ ` line, and compares its output with the lines below it, in which `…` is any text |
 //! | `text` | nothing: these blocks show output that differs from run to run |
+//!
+//! The test allows for a busy machine. With `QUORATE_IDLE=1`, it keeps the default deadlines and repeats no failed check.
 
 use std::fs;
 use std::path::Path;
@@ -80,12 +82,15 @@ impl Reader {
 
     /// Starts the program that `line` leaves running in a terminal, and waits until it serves.
     async fn start(&mut self, line: &str) {
-        if matches!(line, "quorated dev" | "target/release/quorated dev") {
+        if matches!(line, "quorated dev" | "target/debug/quorated dev") {
             let dev = self.dev.insert(Dev::start(self.directory.path(), three_ports()));
             until("dev prints its banner", || async { dev.printed().contains("Ctrl-C").then_some(()) }).await;
-        } else if let Some(program) = line.strip_prefix(&format!("LISTEN={SERVICE} target/release/")) {
+        } else if let Some(program) = line.strip_prefix(&format!("LISTEN={SERVICE} target/debug/")) {
             let mut service = tokio::process::Command::from(command(program));
-            service.env("QUORATE_ENDPOINTS", self.dev().endpoints()).env("DEADLINE_MS", DEADLINE_MS);
+            service.env("QUORATE_ENDPOINTS", self.dev().endpoints());
+            if !is_machine_idle() {
+                service.env("DEADLINE_MS", DEADLINE_MS);
+            }
             service.env("LISTEN", &self.service_address).stdout(Stdio::null()).kill_on_drop(true);
             self.service = Some(service.spawn().expect("the example can be started"));
             until("the service listens", || async { TcpStream::connect(&self.service_address).await.ok() }).await;
@@ -105,7 +110,8 @@ impl Reader {
         let printed = until_ok("the answer is current", || async {
             let printed = self.shell(&script);
             let is_unexpected = |status| printed.starts_with(status) && !shown.starts_with(status);
-            if ["HTTP/1.1 429", "HTTP/1.1 503", "no decision: 503"].into_iter().any(is_unexpected) {
+            let timed_out = is_unexpected("HTTP/1.1 503") || is_unexpected("no decision: 503");
+            if is_unexpected("HTTP/1.1 429") || (timed_out && !is_machine_idle()) {
                 Err(differs(&printed))
             } else {
                 Ok(printed)
@@ -131,7 +137,9 @@ impl Reader {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("exec 2>&1; {script}")]).current_dir(self.directory.path()).env_clear();
         shell.env("PATH", path).env("HOME", self.directory.path()).env("QUORATE_ENDPOINTS", self.dev().endpoints());
-        shell.env("QUORATE_TIMEOUT", format!("{DEADLINE_MS}ms"));
+        if !is_machine_idle() {
+            shell.env("QUORATE_TIMEOUT", format!("{DEADLINE_MS}ms"));
+        }
         end(&mut shell).stdout.replace('\r', "")
     }
 
@@ -153,6 +161,10 @@ impl Reader {
     }
 }
 
+fn is_machine_idle() -> bool {
+    std::env::var_os("QUORATE_IDLE").is_some()
+}
+
 fn read(path: &str) -> String {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     fs::read_to_string(root.join(path)).expect("the file can be read")
@@ -166,20 +178,29 @@ fn matches(pattern: &str, text: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readme_commands_get_a_429() {
+async fn readme_commands_get_a_429_and_a_warning_if_unoptimized() {
     let (mut reader, page) = (Reader::new(), read("README.md"));
     let block = page.split("```").find_map(|block| block.strip_prefix("console\n$ "));
     let (line, shown) = block.and_then(|block| block.split_once('\n')).expect("the README shows a command");
-    reader.start("target/release/quorated dev").await;
+    reader.start("target/debug/quorated dev").await;
 
     // A check can time out on a busy machine, so each attempt starts with an unused key.
     until_ok("the output is the README's", || async {
         reader.shell("quorate reset login alice");
         let printed = reader.shell(line);
         let grants = printed.matches("HTTP/1.1 200").count();
-        if grants == 5 && matches(shown.trim(), printed.trim()) { Ok(()) } else { Err(printed) }
+        let is_shown = grants == 5 && matches(shown.trim(), printed.trim());
+        assert!(is_shown || !is_machine_idle(), "{printed}");
+        if is_shown { Ok(()) } else { Err(printed) }
     })
     .await;
+
+    let bench = reader.dev().quorate(&["bench", "--policy", "per-user", "--checks", "1", "-o", "json"]);
+    assert_eq!(bench.json()["policy"], "per-user");
+    for printed in [reader.dev().printed(), reader.shell("cat data/n1/quorated.log"), bench.stderr] {
+        let warns = matches("…this build is unoptimized…`cargo build --profile dist --locked`…", &printed);
+        assert_eq!(warns, cfg!(debug_assertions), "{printed}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

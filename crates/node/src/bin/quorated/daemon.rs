@@ -14,7 +14,7 @@ use quorate_node::{caps, memory};
 use crate::args::{CHECK_CONFIG, setting_flags};
 use crate::owner;
 use crate::parent::{PARENT, die_with};
-use crate::report::{Failure, print_notice};
+use crate::report::{Failure, UNOPTIMIZED, print_notice};
 
 /// Runs a node with the settings from the command line, the environment and the settings file.
 pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
@@ -35,7 +35,14 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
         die_with(*parent)?;
     }
     quorate_http::stderr::report_panics();
-    process::run_with_tls(config, tls, |parts| parts).map_err(|failure| match failure {
+    // This runs once the log is set up, so the warning has the log's format.
+    let warn_if_unoptimized = |parts| {
+        if cfg!(debug_assertions) {
+            tracing::warn!("{UNOPTIMIZED}");
+        }
+        parts
+    };
+    process::run_with_tls(config, tls, warn_if_unoptimized).map_err(|failure| match failure {
         node::Failure::Removed(why) => Failure::removed(why),
         node::Failure::Failed(why) => Failure::failed(why),
     })

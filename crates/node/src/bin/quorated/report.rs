@@ -7,6 +7,10 @@ use quorate_core::text::escape;
 /// The exit code of a node that was removed from its cluster.
 pub(crate) const REMOVED: u8 = 3;
 
+/// The warning that a build with the `dev` profile gives when it starts to serve.
+pub(crate) const UNOPTIMIZED: &str = "this build is unoptimized, and many times slower; \
+    for production and benchmarks, build with `cargo build --profile dist --locked`";
+
 /// An error that ends the process with a nonzero exit code.
 #[derive(Debug)]
 pub(crate) struct Failure {

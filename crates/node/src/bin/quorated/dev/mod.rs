@@ -38,7 +38,7 @@ use crate::dev::child::Child;
 use crate::dev::directory::{Directory, Layout};
 use crate::dev::error::DevError;
 use crate::owner;
-use crate::report::{Failure, print_notice};
+use crate::report::{Failure, UNOPTIMIZED, print_notice};
 
 /// Time that the children have to stop before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -134,6 +134,9 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
     };
     directory.record()?;
     children.iter_mut().for_each(Child::may_join);
+    if cfg!(debug_assertions) {
+        print_notice(format_args!("warning: {UNOPTIMIZED}"));
+    }
     banner::show(&banner::Running {
         data_dir: directory.root().display().to_string(),
         nodes: children
