@@ -2,11 +2,20 @@
 
 # Runs a three-node cluster on this machine.
 run *args:
-    cargo run --release --bin quorated -- dev {{args}}
+    cargo run --features dev --bin quorated -- dev {{args}}
 
 # Runs all tests.
 test *args:
     cargo test --workspace {{args}}
+
+# Runs all tests but those on real processes and in the simulator.
+quick *args:
+    cargo test --workspace --features dev --exclude quorate-sim --exclude quorate-tests {{args}}
+    cargo test --workspace --test repository {{args}}
+
+# Regenerates crates/proto/src/generated, after a change to a .proto file.
+proto:
+    QUORATE_BLESS=1 cargo test --package quorate-codegen
 
 # Runs CI's static checks.
 verify:
@@ -44,9 +53,13 @@ test-xds *args: programs
     target/xds/bin/pip install --quiet --force-reinstall --no-deps opentelemetry-proto  # xds-protos has an old copy
     PATH=$PATH:$PWD/target/xds/bin target/xds/bin/python -B tests/proxies/discovery.py target/debug {{args}}
 
-# Tests the HTTP API against its OpenAPI document. Needs schemathesis.
+# Tests the HTTP API against its OpenAPI document, and two generators of clients. Needs Java.
 test-openapi *args: programs
     tests/openapi/run.sh {{args}}
+
+# Follows the README and the tutorial with their default deadlines. Needs an idle machine.
+test-tutorial:
+    QUORATE_IDLE=1 cargo test --workspace --test processes tutorial:: -- --test-threads 1
 
 # Tests the alerts, and the dashboard's queries. Needs Prometheus and jq.
 test-monitoring: programs
@@ -54,7 +67,7 @@ test-monitoring: programs
 
 [private]
 programs:
-    cargo build --bins
+    cargo build --features dev --bins
 
 # Runs Compose through faults, and the Helm chart on a real Kubernetes; see `tests/deploy/chart.py --help`.
 test-deploy:

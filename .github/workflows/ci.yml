@@ -19,6 +19,7 @@ jobs:
       fail-fast: false
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        steps: [shared_build tests, clients, lint static planted_compile]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     steps:
@@ -28,16 +29,21 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
+      # Caches the compiled dependencies, and the tools of `cargo install`.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.steps }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - uses: actions/setup-go@v6
         with:
           go-version: stable
           cache: false
       - name: Install the tools that .ci/run cannot install without root or micromamba
+        if: matrix.steps == 'clients'
         run: |
           sudo apt-get update -qq
           sudo apt-get install -qq --no-install-recommends nginx rubocop ruby ruby-rack-attack ruby-minitest
-          go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.steps }}
 
   macos:
     runs-on: macos-15
@@ -49,6 +55,9 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - name: Run the tests that do not need Linux
         run: |
           ulimit -n 10240

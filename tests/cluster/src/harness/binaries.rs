@@ -5,18 +5,19 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-/// Returns the path of the program or example `name`. Uses the one beside the current executable if it exists;
-/// otherwise builds the workspace's programs in the current profile, which `cargo test` has normally done already.
+/// Returns the path of the program or example `name`. Uses the one beside the current executable, or in the directory
+/// `QUORATE_BINARIES`, if it exists. Otherwise it builds the workspace's programs in the current profile.
 ///
 /// # Panics
 ///
 /// Panics if the build fails.
 pub fn binary(name: &str) -> PathBuf {
-    let beside = std::env::current_exe().map(|this| this.with_file_name(name));
-    if let Ok(beside) = beside
-        && beside.is_file()
-    {
-        return beside;
+    let mut paths = Vec::from_iter(std::env::current_exe().map(|this| this.with_file_name(name)));
+    if let Some(directory) = std::env::var_os("QUORATE_BINARIES").map(PathBuf::from) {
+        paths.extend([directory.join(name), directory.join("examples").join(name)]);
+    }
+    if let Some(path) = paths.into_iter().find(|path| path.is_file()) {
+        return path;
     }
     static BUILT: OnceLock<BTreeMap<String, PathBuf>> = OnceLock::new();
     let built = BUILT.get_or_init(build);

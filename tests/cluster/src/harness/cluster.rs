@@ -15,6 +15,7 @@ use crate::faults::faulty_node::Fault;
 use crate::faults::netns::{self, Namespace, Partition};
 use crate::faults::proxy::Proxy;
 use crate::harness::binaries::{binary, without_quorate_env};
+use crate::harness::permits;
 use crate::harness::pki::Pki;
 use crate::harness::ports::three_ports;
 use crate::random::SeededRng;
@@ -112,6 +113,7 @@ impl Cluster {
     }
 
     fn of(nodes: Vec<Node>) -> Cluster {
+        permits::acquire();
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         Cluster { directory, nodes, program: "quorated", flags: Vec::new(), small_disks: false, power: None, pki: None }
     }

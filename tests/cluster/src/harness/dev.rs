@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal};
 
 use crate::harness::binaries::{binary, without_quorate_env};
+use crate::harness::permits;
 use crate::harness::tool::{ProgramOutput, run};
 use crate::wait::until;
 
@@ -48,6 +49,7 @@ impl Dev {
     }
 
     fn spawn(program: &Path, directory: &Path, port: u16, flags: &[&str]) -> Dev {
+        permits::acquire();
         fs::create_dir_all(directory).expect("a directory can be made");
         let log =
             File::options().create(true).append(true).open(directory.join("dev.out")).expect("a log can be opened");

@@ -5,6 +5,7 @@ pub mod cluster;
 pub mod dev;
 pub mod health;
 pub mod operator;
+mod permits;
 pub mod pki;
 pub mod ports;
 pub mod recorder;

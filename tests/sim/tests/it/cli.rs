@@ -2,7 +2,6 @@
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
 
 use clap::ValueEnum as _;
 use quorate_sim::schedule::theme::Theme;
@@ -91,18 +90,51 @@ fn credits_add_up_on_full_shards() {
     }
 }
 
+/// Defines a test for each theme, so that the themes use all cores.
+macro_rules! theme_tests {
+    ($($name:ident: $theme:ident,)*) => {
+        const BRIEFLY_TESTED: &[Theme] = &[$(Theme::$theme),*];
+
+        mod theme_passes_the_checkers {
+            use super::*;
+            $(#[test]
+            fn $name() {
+                run_briefly(Theme::$theme.to_possible_value().unwrap().get_name(), "2");
+            })*
+        }
+    };
+}
+
+theme_tests! {
+    absence: Absence,
+    billing: Billing,
+    clocks: Clocks,
+    crash_loop: CrashLoop,
+    crowds: Crowds,
+    distant: Distant,
+    escrow: Escrow,
+    firewalls: Firewalls,
+    floods: Floods,
+    forming: Forming,
+    hand_overs: HandOvers,
+    leases: Leases,
+    nodes: Nodes,
+    operations: Operations,
+    peace: Peace,
+    policies: Policies,
+    rot: Rot,
+    sick: Sick,
+    splits: Splits,
+    usurpers: Usurpers,
+}
+
 #[test]
-fn every_other_theme_passes_the_checkers() {
-    let tested_above =
+fn every_theme_has_a_test() {
+    let with_own_test =
         [Theme::Any, Theme::LateFrames, Theme::Restores, Theme::SplitRaces, Theme::FullSplits, Theme::Credits];
-    let themes = Theme::value_variants().iter().filter(|theme| !tested_above.contains(theme));
-    let themes = Mutex::new(themes.map(|theme| theme.to_possible_value().unwrap()));
-    let next = || themes.lock().unwrap().next();
-    let work = || std::iter::from_fn(next).for_each(|theme| drop(run_briefly(theme.get_name(), "2")));
-    std::thread::scope(|scope| {
-        scope.spawn(work);
-        work();
-    });
+    for theme in Theme::value_variants() {
+        assert!(with_own_test.contains(theme) || BRIEFLY_TESTED.contains(theme), "{theme:?} has no test");
+    }
 }
 
 #[test]
