@@ -12,7 +12,7 @@ use crate::address;
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::client::Client;
-use crate::dispatch::unary::{Connections, FakeNodes, Unary};
+use crate::dispatch::unary::{Connections, Fake, Unary};
 use crate::dispatch::{Dispatcher, response_timeout};
 use crate::engine;
 use crate::error::{Error, ErrorKind};
@@ -56,20 +56,6 @@ pub struct ClientBuilder {
     queue: usize,
     grpc: Grpc,
     fake: Fake,
-}
-
-/// The fake cluster that answers the client's unary calls, if any.
-#[derive(Clone, Default)]
-struct Fake(Option<Arc<dyn FakeNodes>>);
-
-// The builder only passes it on.
-impl std::panic::UnwindSafe for Fake {}
-impl std::panic::RefUnwindSafe for Fake {}
-
-impl std::fmt::Debug for Fake {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.is_some().fmt(f)
-    }
 }
 
 impl Client {
@@ -319,7 +305,7 @@ impl ClientBuilder {
 
     /// Sends the unary calls to `nodes`.
     #[cfg(feature = "testing")]
-    pub(crate) fn fake(self, nodes: impl FakeNodes + 'static) -> Self {
+    pub(crate) fn fake(self, nodes: impl crate::dispatch::unary::FakeNodes + 'static) -> Self {
         ClientBuilder { fake: Fake(Some(Arc::new(nodes))), ..self }
     }
 

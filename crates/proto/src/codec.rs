@@ -31,7 +31,7 @@ pub struct Shape {
     pub(crate) strict: bool,
 }
 
-/// A message with a known [`Shape`]. The build script implements this for every message.
+/// A message with a known [`Shape`]. Every generated message implements this.
 pub trait Shaped {
     /// The message's shape.
     const SHAPE: &'static Shape;
@@ -93,7 +93,8 @@ impl Shape {
     }
 
     /// Rejects a message that has too many parts or, if the shape is strict, an unknown field.
-    fn validate(&self, message: &[u8]) -> Result<(), Status> {
+    #[doc(hidden)]
+    pub fn validate(&self, message: &[u8]) -> Result<(), Status> {
         if !self.fits(message) {
             let max = caps::MESSAGE_PARTS;
             return Err(Status::out_of_range(format!("the gRPC message has too many parts: the limit is {max}")));
@@ -111,7 +112,8 @@ impl Shape {
 }
 
 /// Decodes a message that did not arrive over gRPC, within the same limits.
-pub(crate) fn decode<M: Message + Default + Shaped>(message: &[u8]) -> Result<M, Status> {
+#[doc(hidden)]
+pub fn decode<M: Message + Default + Shaped>(message: &[u8]) -> Result<M, Status> {
     M::SHAPE.validate(message)?;
     M::decode(message).map_err(|error| Status::internal(error.to_string()))
 }

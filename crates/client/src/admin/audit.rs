@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use quorate_core::Stamp;
-use quorate_proto::v1;
-use quorate_proto::v1::security_client::SecurityClient;
+use quorate_proto::{rpc, v1};
 
 use super::Admin;
 use super::call::Idempotency;
@@ -69,7 +68,7 @@ impl Admin {
             action: query.action.unwrap_or_default(),
             principal: query.principal.unwrap_or_default(),
         };
-        let list = self.call(Idempotency::ReadOnly, request, SecurityClient::audit_list);
+        let list = self.call(Idempotency::ReadOnly, request, rpc::security::AUDIT_LIST);
         let entry = |entry: v1::AuditEntry| AuditEntry {
             sequence: entry.sequence,
             at: Stamp(entry.at_us),

@@ -1,15 +1,16 @@
 //! Streaming a backup of the cluster from a node.
 
-use quorate_proto::v1;
-use quorate_proto::v1::admin_client::AdminClient;
-use quorate_proto::v1::backups_client::BackupsClient;
+use prost::bytes::Bytes;
+use quorate_proto::codec::Shaped as _;
+use quorate_proto::{rpc, v1};
 use tonic::Streaming;
 
 use super::Admin;
-use super::call::Idempotency;
+use super::call::{Idempotency, SNAPSHOT_SAVE};
 use super::failures::refused;
 use crate::error::{Error, ErrorKind};
-use crate::transport::grpc::connection_error;
+use crate::transport::grpc::{self, connection_error};
+use crate::transport::rpc::{Encoded, decode};
 
 /// A backup of the whole cluster, streamed in chunks. Returned by [`Admin::snapshot_save`].
 ///
@@ -24,7 +25,7 @@ use crate::transport::grpc::connection_error;
 /// ```
 #[derive(Debug)]
 pub struct Backup {
-    chunks: Streaming<v1::SnapshotSaveResponse>,
+    chunks: Streaming<Bytes>,
 }
 
 impl Backup {
@@ -34,7 +35,7 @@ impl Backup {
     /// # Errors
     /// Fails if the backup could not be completed. The chunks received so far are then unusable.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Error> {
-        match self.chunks.message().await {
+        match self.chunks.message().await.and_then(|chunk| chunk.map(decode::<v1::SnapshotSaveResponse>).transpose()) {
             Ok(piece) => Ok(piece.map(|response| response.piece.to_vec())),
             Err(status) => Err(match connection_error(&status) {
                 None => refused(status, "the node sending the backup"),
@@ -57,9 +58,11 @@ impl Admin {
     /// # Errors
     /// [`ErrorKind::Unavailable`] if no node responds, or no node belongs to a cluster.
     pub async fn snapshot_save(&self) -> Result<Backup, Error> {
-        let request = v1::SnapshotSaveRequest {};
-        let chunks = self.call(Idempotency::ReadOnly, request, AdminClient::snapshot_save);
-        Ok(Backup { chunks: chunks.await? })
+        let call = Encoded { path: SNAPSHOT_SAVE, message: Bytes::new(), response: v1::SnapshotSaveResponse::SHAPE };
+        let chunks = self.run_rounds(Idempotency::ReadOnly, grpc::request(call)).await?.stream;
+        Ok(Backup {
+            chunks: *chunks.ok_or_else(|| Error::new(ErrorKind::Unsupported, "a fake cluster has no backups"))?,
+        })
     }
 
     /// Tells the cluster that a backup is verified and stored, which sets the metric `quorate_last_backup_timestamp_seconds`.
@@ -67,6 +70,6 @@ impl Admin {
     /// # Errors
     /// [`ErrorKind::Protocol`] if the nodes run a release before 0.4.0.
     pub async fn snapshot_confirm(&self) -> Result<(), Error> {
-        self.call(Idempotency::Idempotent, v1::BackupConfirmRequest {}, BackupsClient::confirm).await.map(drop)
+        self.call(Idempotency::Idempotent, v1::BackupConfirmRequest {}, rpc::backups::CONFIRM).await.map(drop)
     }
 }

@@ -9,70 +9,78 @@
 //! calls.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use quorate_proto::CLUSTER;
-use quorate_proto::trailers;
+use prost::Message;
+use prost::bytes::Bytes;
+use quorate_proto::codec::Shaped;
+use quorate_proto::rpc::Method;
+use quorate_proto::{CLUSTER, trailers};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Extensions, Request, Status, Streaming};
 
 use super::Admin;
-use super::dials::Dials;
-use super::failures::Failures;
-use super::service::{Answer, ErasedCall, Method, Service, downcast, erase};
+use super::dials::{Dials, Link};
+use super::failures::{Failures, refused};
 use crate::caps;
 use crate::error::{Error, ErrorKind};
 use crate::transport::dial;
-use crate::transport::grpc::{self, connection_error, responsive_channel, status_message};
+use crate::transport::grpc::{self, connection_error, status_message};
+use crate::transport::rpc::{self, Encoded};
 pub(super) use crate::transport::unary::Idempotency;
-use crate::transport::unary::random_key;
-use crate::transport::unary::{Attempts, Failover, Step, fail_over};
+use crate::transport::unary::{Attempts, Failover, Step, fail_over, random_key};
 use crate::transport::wire::WireError;
+
+/// The path of the one call that has a stream of responses.
+pub(super) const SNAPSHOT_SAVE: &str = "/quorate.v1.Admin/SnapshotSave";
+
+/// The response of the node at `address`.
+pub(super) struct Answer<'a> {
+    pub(super) address: &'a str,
+    message: Bytes,
+    /// The responses to [`SNAPSHOT_SAVE`].
+    pub(super) stream: Option<Box<Streaming<Bytes>>>,
+}
+
+impl Answer<'_> {
+    pub(super) fn decode<A: Message + Default>(self) -> Result<A, Error> {
+        rpc::decode(self.message).map_err(|status| refused(status, self.address))
+    }
+}
 
 impl Admin {
     /// Tries the endpoints in rounds until one succeeds, a failure is not retryable, or the deadline expires.
-    /// `call` is a method of a service's client, such as `AdminClient::node_remove`.
-    pub(super) async fn call<S: Service, Q: Clone + Send + Sync, A: Send + 'static>(
+    pub(super) async fn call<Q: Message, A: Message + Default + Shaped>(
         &self,
         idempotency: Idempotency,
         request: Q,
-        call: impl for<'s> Method<'s, S, Q, A>,
+        method: Method<Q, A>,
     ) -> Result<A, Error> {
-        self.run_rounds(idempotency, request, call).await.map(|(_, answer)| answer)
+        self.run_rounds(idempotency, grpc::request(rpc::encode(method, &request))).await?.decode()
     }
 
-    /// Like [`call`](Self::call), and also returns the address that responded.
-    pub(super) async fn run_rounds<S: Service, Q: Clone + Send + Sync, A: Send + 'static>(
+    /// Does the work of [`call`](Self::call). The box keeps it from being compiled for each caller.
+    #[inline(never)]
+    pub(super) fn run_rounds(
         &self,
         idempotency: Idempotency,
-        request: Q,
-        call: impl for<'s> Method<'s, S, Q, A>,
-    ) -> Result<(String, A), Error> {
-        let (address, answer) = self.run_erased(idempotency, erase(&request, &call)).await?;
-        Ok((address, downcast(answer)))
-    }
-
-    /// Does the work of [`run_rounds`](Self::run_rounds). The box keeps it from being compiled for each caller.
-    #[inline(never)]
-    fn run_erased<'a>(
-        &'a self,
-        idempotency: Idempotency,
-        call: Arc<ErasedCall<'a>>,
-    ) -> BoxFuture<'a, Result<(String, Answer), Error>> {
+        call: Request<Encoded>,
+    ) -> BoxFuture<'_, Result<Answer<'_>, Error>> {
+        let (mut headers, _, call) = call.into_parts();
         Box::pin(async move {
+            if let Some(message) = self.fake.0.as_ref().and_then(|fake| fake.answer_at_once(call.path, &call.message)) {
+                return Ok(Answer { address: "the fake cluster", message: message?, stream: None });
+            }
             let failures = Failures::new(idempotency, self.deadline);
             // If a token's provider hangs, the call fails at its deadline below.
             let _ = timeout_at(failures.failover.deadline, self.credentials.refresh()).await;
             self.credentials.validate()?;
             let stagger = dial::stagger(self.deadline, self.endpoints.len());
-            let dials = Dials::new(&self.cluster, &self.credentials, stagger);
+            let dials = Dials::new(self, stagger);
             let asked = FuturesUnordered::new();
-            let mut headers = MetadataMap::new();
             if idempotency == Idempotency::Idempotent {
                 let id = self.change_id.clone().map_or_else(random_key, Ok)?;
                 headers.insert(
@@ -106,35 +114,49 @@ impl Admin {
     }
 
     /// Makes a single attempt against one node. Returns `None` if it fails.
-    pub(super) async fn attempt<S: Service, Q: Clone + Send + Sync, A: Send + 'static>(
-        &self,
-        address: &str,
+    #[inline(never)]
+    pub(super) fn attempt<'a>(
+        &'a self,
+        address: &'a str,
         deadline: Instant,
-        request: &Q,
-        call: &impl for<'s> Method<'s, S, Q, A>,
-    ) -> Option<A> {
-        self.cluster.unresponsive().insert(address.to_owned());
-        let channel = timeout_at(deadline, responsive_channel(address, &self.credentials)).await.ok()?.ok()?;
-        self.send(address, channel, deadline, MetadataMap::new(), &*erase(request, call)).await.ok().map(downcast)
+        request: Request<Encoded>,
+    ) -> BoxFuture<'a, Option<Answer<'a>>> {
+        Box::pin(async move {
+            let link = timeout_at(deadline, self.dial(address)).await.ok()?.ok()?;
+            self.send(address, link, deadline, request).await.ok()
+        })
     }
 
-    /// Sends the request to the node at `address`, on its open `channel`.
-    async fn send(
+    /// Sends the request to the node at `address`.
+    async fn send<'a>(
         &self,
-        address: &str,
-        channel: Channel,
+        address: &'a str,
+        link: Link<'_>,
         deadline: Instant,
-        headers: MetadataMap,
-        call: &ErasedCall<'_>,
-    ) -> Result<Answer, AttemptError> {
-        let mut request = grpc::request(());
-        request.metadata_mut().as_mut().extend(headers.into_headers());
+        mut request: Request<Encoded>,
+    ) -> Result<Answer<'a>, AttemptError> {
         self.credentials.authorize(&mut request).map_err(AttemptError::Unreachable)?;
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));
         if let Some(cluster) = self.cluster.id().and_then(|cluster| cluster.parse().ok()) {
             request.metadata_mut().insert(CLUSTER, cluster);
         }
-        let answer = match timeout_at(deadline, call(channel, request)).await {
+        let path = request.get_ref().path;
+        let exchange = async {
+            let response = match link {
+                Link::Grpc(channel) if path == SNAPSHOT_SAVE => {
+                    let response = rpc::streaming(channel, request).await?;
+                    return Ok(response.map(|it| Answer {
+                        address,
+                        message: Bytes::new(),
+                        stream: Some(Box::new(it)),
+                    }));
+                }
+                Link::Grpc(channel) => rpc::unary(channel, request).await,
+                Link::Fake(nodes) => nodes.exchange(path, request.map(|call| call.message)).await,
+            };
+            response.map(|response| response.map(|message| Answer { address, message, stream: None }))
+        };
+        let answer = match timeout_at(deadline, exchange).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(status)) if timed_out(&status) => return Err(AttemptError::Timeout),
             Ok(Err(status)) if connection_error(&status).is_some() => return Err(AttemptError::ConnectionLost(status)),
@@ -153,12 +175,12 @@ impl Admin {
 /// The attempts of one admin call.
 struct AdminAttempts<'a> {
     admin: &'a Admin,
-    call: Arc<ErasedCall<'a>>,
+    call: Encoded,
     failures: Failures,
-    /// The headers that keep a delayed attempt from undoing a later change.
+    /// The next attempt's headers, which keep a delayed attempt from undoing a later change.
     headers: MetadataMap,
     dials: Dials<'a>,
-    asked: FuturesUnordered<BoxFuture<'a, (&'a str, Result<Answer, AttemptError>)>>,
+    asked: FuturesUnordered<BoxFuture<'a, (&'a str, Result<Answer<'a>, AttemptError>)>>,
     /// The time at which a read-only call also goes to the next node, or `None` before a round.
     hedge_at: Option<Instant>,
     /// A refusal in this round that another node may not share: this one may have left the cluster, or run an older
@@ -166,8 +188,8 @@ struct AdminAttempts<'a> {
     node_specific_error: Option<Error>,
 }
 
-impl Attempts for AdminAttempts<'_> {
-    type Answer = (String, Answer);
+impl<'a> Attempts for AdminAttempts<'a> {
+    type Answer = Answer<'a>;
 
     fn failover(&mut self) -> &mut Failover {
         &mut self.failures.failover
@@ -201,13 +223,11 @@ impl Attempts for AdminAttempts<'_> {
                 dialed = next_dial, if may_send => dialed,
             };
             match dialed {
-                Some((address, Ok(channel))) => {
-                    let call = Arc::clone(&self.call);
-                    let headers = self.headers.clone();
+                Some((address, Ok(link))) => {
+                    let request = Request::from_parts(self.headers.clone(), Extensions::new(), self.call.clone());
                     mark_resend(&mut self.headers);
-                    self.asked.push(Box::pin(async move {
-                        (address, admin.send(address, channel, deadline, headers, &*call).await)
-                    }));
+                    self.asked
+                        .push(Box::pin(async move { (address, admin.send(address, link, deadline, request).await) }));
                     self.hedge_at = Some(Instant::now() + hedge_delay(deadline, self.dials.remaining()));
                 }
                 Some((address, Err(why))) => return self.record(address, Err(AttemptError::Unreachable(why))),
@@ -227,11 +247,11 @@ impl Attempts for AdminAttempts<'_> {
     }
 }
 
-impl AdminAttempts<'_> {
-    fn record(&mut self, address: &str, answer: Result<Answer, AttemptError>) -> Result<Step<(String, Answer)>, Error> {
+impl<'a> AdminAttempts<'a> {
+    fn record(&mut self, address: &str, answer: Result<Answer<'a>, AttemptError>) -> Result<Step<Answer<'a>>, Error> {
         let failures = &mut self.failures;
         match answer {
-            Ok(answer) => return Ok(Step::Answered((address.to_owned(), answer))),
+            Ok(answer) => return Ok(Step::Answered(answer)),
             Err(AttemptError::Unreachable(why)) => failures.record_unreachable(address, why),
             Err(AttemptError::ConnectionLost(status)) => failures.record_lost_connection(address, status)?,
             Err(AttemptError::Timeout) => return Err(failures.timeout_error(address)),

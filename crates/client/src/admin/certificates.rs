@@ -1,8 +1,7 @@
 //! Operator calls that revoke certificates, and list the revoked ones.
 
 use quorate_core::Stamp;
-use quorate_proto::v1;
-use quorate_proto::v1::certificates_client::CertificatesClient;
+use quorate_proto::{rpc, v1};
 use quorate_tls::KeyFingerprint;
 
 use super::Admin;
@@ -78,7 +77,7 @@ impl Admin {
         let CertificateRevocation { fingerprint, name, expires, force } = revocation;
         let (fingerprint, expires_us) = (fingerprint.as_bytes().to_vec().into(), expires.map_or(0, |at| at.0));
         let request = v1::CertificateRevokeRequest { fingerprint, name, expires_us, force };
-        RevokedCertificate::from_proto(self.call(Idempotency::Idempotent, request, CertificatesClient::revoke).await?)
+        RevokedCertificate::from_proto(self.call(Idempotency::Idempotent, request, rpc::certificates::REVOKE).await?)
     }
 
     /// Returns the revoked certificates, oldest first. Needs the admin role.
@@ -86,8 +85,7 @@ impl Admin {
     /// # Errors
     /// [`ErrorKind::Conflict`] if the cluster version is below 4.
     pub async fn cert_list_revoked(&self) -> Result<Vec<RevokedCertificate>, Error> {
-        let list =
-            self.call(Idempotency::ReadOnly, v1::RevokedCertificatesRequest {}, CertificatesClient::list_revoked);
+        let list = self.call(Idempotency::ReadOnly, v1::RevokedCertificatesRequest {}, rpc::certificates::LIST_REVOKED);
         list.await?.certificates.into_iter().map(RevokedCertificate::from_proto).collect()
     }
 }

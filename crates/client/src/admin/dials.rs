@@ -12,16 +12,32 @@ use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep_until};
 use tonic::transport::Channel;
 
-use super::pin::ClusterPin;
-use crate::transport::credentials::Credentials;
+use super::Admin;
+use crate::dispatch::unary::FakeNodes;
 use crate::transport::grpc::responsive_channel;
 use crate::transport::wire::WireError;
 
-type Dialed<'a> = (&'a str, Result<Channel, WireError>);
+/// An open connection to a node.
+pub(super) enum Link<'a> {
+    Grpc(Channel),
+    Fake(&'a dyn FakeNodes),
+}
+
+impl Admin {
+    /// Connects to `address`, which counts as unresponsive until it has answered a request.
+    pub(super) async fn dial(&self, address: &str) -> Result<Link<'_>, WireError> {
+        self.cluster.unresponsive().insert(address.to_owned());
+        match self.fake.0.as_deref() {
+            Some(nodes) => nodes.dial(address).map(|()| Link::Fake(nodes)),
+            None => responsive_channel(address, &self.credentials).await.map(Link::Grpc),
+        }
+    }
+}
+
+type Dialed<'a> = (&'a str, Result<Link<'a>, WireError>);
 
 pub(super) struct Dials<'a> {
-    pin: &'a ClusterPin,
-    credentials: &'a Credentials,
+    admin: &'a Admin,
     queued: VecDeque<&'a str>,
     running: FuturesUnordered<BoxFuture<'a, Dialed<'a>>>,
     /// The addresses of the dials in `running`.
@@ -32,9 +48,9 @@ pub(super) struct Dials<'a> {
 }
 
 impl<'a> Dials<'a> {
-    pub(super) fn new(pin: &'a ClusterPin, credentials: &'a Credentials, stagger: Duration) -> Self {
+    pub(super) fn new(admin: &'a Admin, stagger: Duration) -> Self {
         let (queued, running, pending) = Default::default();
-        Dials { pin, credentials, queued, running, pending, stagger, next_start: Instant::now() }
+        Dials { admin, queued, running, pending, stagger, next_start: Instant::now() }
     }
 
     /// Queues `endpoints` for a new round, except those whose dial from an earlier round is still pending.
@@ -70,10 +86,9 @@ impl<'a> Dials<'a> {
                 }
             }
             let address = self.queued.pop_front()?;
-            self.pin.unresponsive().insert(address.to_owned());
             self.pending.insert(address);
-            let credentials = self.credentials;
-            self.running.push(async move { (address, responsive_channel(address, credentials).await) }.boxed());
+            let admin = self.admin;
+            self.running.push(async move { (address, admin.dial(address).await) }.boxed());
             self.next_start = Instant::now() + self.stagger;
         }
         None

@@ -134,7 +134,7 @@ impl Failures {
 }
 
 /// Converts an error status from the node at `address` into an [`Error`].
-pub(super) fn refused(status: Status, address: &str) -> Error {
+pub(crate) fn refused(status: Status, address: &str) -> Error {
     let reason = status.metadata().get(trailers::REASON).and_then(|reason| reason.to_str().ok());
     let kind = match status.code() {
         Code::Aborted if reason == Some(trailers::STALE_REVISION) => ErrorKind::StaleRevision,

@@ -1,7 +1,6 @@
 //! The operator call that creates a cluster.
 
-use quorate_proto::v1;
-use quorate_proto::v1::admin_client::AdminClient;
+use quorate_proto::{rpc, v1};
 
 use super::Admin;
 use super::call::Idempotency;
@@ -67,7 +66,7 @@ impl Admin {
             shards: new.shards.unwrap_or(0),
             replicas: new.replicas.unwrap_or(0),
         };
-        let created = self.call(Idempotency::Idempotent, request, AdminClient::cluster_init).await;
+        let created = self.call(Idempotency::Idempotent, request, rpc::admin::CLUSTER_INIT).await;
         // "No leader" makes no sense for a cluster that does not exist yet: here it means that a required node was
         // unreachable.
         let created = created.map_err(|error| match error.kind() {

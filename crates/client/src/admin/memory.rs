@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::{PolicyId, ShardId, ShardVersion};
-use quorate_proto::v1;
 use quorate_proto::v1::memory_pressure::{Budget, Owner, State};
-use quorate_proto::v1::monitoring_client::MonitoringClient;
+use quorate_proto::{rpc, v1};
 
 use super::Admin;
 use super::call::Idempotency;
@@ -159,7 +158,7 @@ impl Admin {
     /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the nodes run a release before 0.3.0, or are in no
     /// cluster.
     pub async fn memory_use(&self) -> Result<MemoryUse, Error> {
-        let answer = self.call(Idempotency::ReadOnly, v1::MemoryRequest {}, MonitoringClient::memory).await;
+        let answer = self.call(Idempotency::ReadOnly, v1::MemoryRequest {}, rpc::monitoring::MEMORY).await;
         let v1::MemoryReport { policies, shards, uncounted_shards } = answer.map_err(on_old_nodes)?;
         let policy = |v1::PolicyMemory { policy, keys, bytes }| (PolicyId(policy), PolicyMemory { keys, bytes });
         Ok(MemoryUse {

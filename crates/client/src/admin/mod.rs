@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_tls::Tls;
 
+use crate::dispatch::unary::Fake;
 use crate::error::Error;
 use crate::transport::credentials::Credentials;
 use crate::transport::token::Token;
@@ -26,7 +27,6 @@ mod nodes;
 mod pin;
 mod policies;
 mod problem;
-mod service;
 mod status;
 mod tokens;
 mod upgrade;
@@ -34,6 +34,8 @@ mod upgrade;
 pub use audit::{AuditEntry, AuditQuery};
 pub use backup::Backup;
 pub use certificates::{CertificateRevocation, RevokedCertificate};
+#[cfg(feature = "testing")]
+pub(crate) use failures::refused;
 pub use init::{CreatedCluster, NewCluster};
 pub use keys::*;
 pub use memory::{BudgetStatus, MemoryBudget, MemoryOwner, MemoryPressure, MemoryUse, PolicyMemory, PressureState};
@@ -75,6 +77,7 @@ pub struct Admin {
     cluster: ClusterPin,
     credentials: Credentials,
     change_id: Option<String>,
+    fake: Fake,
 }
 
 impl Admin {
@@ -85,15 +88,20 @@ impl Admin {
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if an endpoint is malformed.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Result<Admin, Error> {
         let endpoints: Vec<String> = endpoints.into_iter().take(caps::ENDPOINTS + 1).map(Into::into).collect();
-        let (cluster, mut credentials) = (ClusterPin::default(), Credentials::default());
-        credentials.is_https = endpoints.iter().any(|list| address::is_https(list));
-        Ok(Admin {
-            endpoints: address::endpoints(&endpoints)?,
-            deadline: caps::ADMIN_TIMEOUT,
-            cluster,
-            credentials,
-            change_id: None,
-        })
+        let mut admin = Admin::at(address::endpoints(&endpoints)?, Fake::default());
+        admin.credentials.is_https = endpoints.iter().any(|list| address::is_https(list));
+        Ok(admin)
+    }
+
+    /// Creates an admin client whose calls go to `nodes`.
+    #[cfg(feature = "testing")]
+    pub(crate) fn fake(endpoints: Vec<String>, nodes: impl crate::dispatch::unary::FakeNodes + 'static) -> Admin {
+        Admin::at(endpoints, Fake(Some(std::sync::Arc::new(nodes)))).allow_plaintext_token(true)
+    }
+
+    fn at(endpoints: Vec<String>, fake: Fake) -> Admin {
+        let (cluster, credentials) = Default::default();
+        Admin { endpoints, deadline: caps::ADMIN_TIMEOUT, cluster, credentials, change_id: None, fake }
     }
 
     /// Connects over TLS, like [`ClientBuilder::tls`](crate::ClientBuilder::tls). Each call reads the files again.

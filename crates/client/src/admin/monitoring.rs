@@ -5,9 +5,8 @@
 use std::time::Duration;
 
 use quorate_core::{Mode, NodeId, PolicyId};
-use quorate_proto::v1;
-use quorate_proto::v1::monitoring_client::MonitoringClient;
 use quorate_proto::v1::node_report::Report;
+use quorate_proto::{rpc, v1};
 
 use super::Admin;
 use super::call::Idempotency;
@@ -116,7 +115,7 @@ impl Admin {
     /// # Errors
     /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the nodes run release 0.1.0 or are in no cluster.
     pub async fn activity(&self) -> Result<Activity, Error> {
-        let answer = self.call(Idempotency::ReadOnly, v1::ActivityRequest {}, MonitoringClient::activity).await;
+        let answer = self.call(Idempotency::ReadOnly, v1::ActivityRequest {}, rpc::monitoring::ACTIVITY).await;
         answer.map(Activity::from_proto).map_err(on_old_nodes)
     }
 
@@ -138,7 +137,7 @@ impl Admin {
 
     async fn fetch_diagnostics(&self, local: bool) -> Result<Vec<NodeReport<NodeDiagnostics>>, Error> {
         let answer =
-            self.call(Idempotency::ReadOnly, v1::DiagnosticsRequest { local }, MonitoringClient::diagnostics).await;
+            self.call(Idempotency::ReadOnly, v1::DiagnosticsRequest { local }, rpc::monitoring::DIAGNOSTICS).await;
         let nodes = answer.map_err(on_old_nodes)?.nodes;
         Ok(nodes.into_iter().map(|node| NodeReport::from_proto(node, NodeDiagnostics::from_proto)).collect())
     }

@@ -1,9 +1,7 @@
 //! Operator calls that change cluster membership, the shards, their placement and their leadership.
 
 use quorate_core::{NodeId, ShardId};
-use quorate_proto::v1;
-use quorate_proto::v1::admin_client::AdminClient;
-use quorate_proto::v1::shards_client::ShardsClient;
+use quorate_proto::{rpc, v1};
 
 use super::Admin;
 use super::call::Idempotency;
@@ -48,7 +46,7 @@ impl Admin {
             heir: removal.heir.map_or(0, |heir| heir.0),
             undo: removal.undo,
         };
-        self.call(Idempotency::Idempotent, request, AdminClient::node_remove).await?;
+        self.call(Idempotency::Idempotent, request, rpc::admin::NODE_REMOVE).await?;
         Ok(())
     }
 
@@ -67,7 +65,7 @@ impl Admin {
     pub async fn node_drain(&self, node: NodeId, force: bool) -> Result<(), Error> {
         let request = v1::NodeDrainRequest { node: node.0, force };
         // Not idempotent: a supervisor may have restarted the node before a retry arrives.
-        self.call(Idempotency::NonIdempotent, request, AdminClient::node_drain).await?;
+        self.call(Idempotency::NonIdempotent, request, rpc::admin::NODE_DRAIN).await?;
         Ok(())
     }
 
@@ -89,7 +87,7 @@ impl Admin {
     ///   is unreachable.
     pub async fn shard_move(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), Error> {
         let request = v1::ShardMoveRequest { shard: shard.0, from: from.0, to: to.0 };
-        self.call(Idempotency::NonIdempotent, request, AdminClient::shard_move).await?;
+        self.call(Idempotency::NonIdempotent, request, rpc::admin::SHARD_MOVE).await?;
         Ok(())
     }
 
@@ -114,7 +112,7 @@ impl Admin {
             return Err(Error::invalid("the ID of the new shard cannot be 0"));
         }
         let request = v1::ShardSplitRequest { shard: shard.0, child: new_shard.0 };
-        self.call(Idempotency::Idempotent, request, ShardsClient::split).await?;
+        self.call(Idempotency::Idempotent, request, rpc::shards::SPLIT).await?;
         Ok(())
     }
 
@@ -134,7 +132,7 @@ impl Admin {
     /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if `to` does not become the leader.
     pub async fn transfer_leader(&self, shard: ShardId, to: NodeId) -> Result<(), Error> {
         let request = v1::LeaderTransferRequest { shard: shard.0, to: to.0 };
-        self.call(Idempotency::Idempotent, request, AdminClient::leader_transfer).await?;
+        self.call(Idempotency::Idempotent, request, rpc::admin::LEADER_TRANSFER).await?;
         Ok(())
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_core::Stamp;
-use quorate_proto::v1::security_client::SecurityClient;
+use quorate_proto::rpc;
 use quorate_proto::v1::{self, TokenRole};
 use quorate_tls::Role;
 
@@ -146,7 +146,7 @@ impl Admin {
         let ttl_us = ttl.map_or(0, |ttl| u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX).max(1));
         let request =
             v1::TokenCreateRequest { name, role: role.into(), policies, may_give_back, may_reset, ttl_us, rotate };
-        let created = self.call(Idempotency::NonIdempotent, request, SecurityClient::token_create);
+        let created = self.call(Idempotency::NonIdempotent, request, rpc::security::TOKEN_CREATE);
         let v1::TokenCreateResponse { token, info } = created.await?;
         Ok(CreatedToken { token, info: TokenInfo::from_proto(info.unwrap_or_default(), None) })
     }
@@ -156,7 +156,7 @@ impl Admin {
     /// # Errors
     /// [`ErrorKind::Conflict`] if the cluster version is below 3.
     pub async fn token_list(&self) -> Result<Vec<TokenInfo>, Error> {
-        let list = self.call(Idempotency::ReadOnly, v1::TokenListRequest {}, SecurityClient::token_list);
+        let list = self.call(Idempotency::ReadOnly, v1::TokenListRequest {}, rpc::security::TOKEN_LIST);
         let v1::TokenListResponse { tokens, now_us } = list.await?;
         Ok(tokens.into_iter().map(|info| TokenInfo::from_proto(info, Some(Stamp(now_us)))).collect())
     }
@@ -172,7 +172,7 @@ impl Admin {
             return Err(Error::new(ErrorKind::NotFound, "no token has ID 0; list the tokens to see their IDs"));
         }
         let request = v1::TokenRevokeRequest { name: name.to_owned(), id: id.unwrap_or(0) };
-        let done = self.call(Idempotency::NonIdempotent, request, SecurityClient::token_revoke);
+        let done = self.call(Idempotency::NonIdempotent, request, rpc::security::TOKEN_REVOKE);
         Ok(done.await?.revoked.into_iter().map(|info| TokenInfo::from_proto(info, None)).collect())
     }
 }

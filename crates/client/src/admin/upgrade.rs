@@ -1,7 +1,6 @@
 //! The operator calls that raise the cluster version.
 
-use quorate_proto::v1;
-use quorate_proto::v1::versions_client::VersionsClient;
+use quorate_proto::{rpc, v1};
 
 use super::Admin;
 use super::call::Idempotency;
@@ -52,7 +51,7 @@ impl Admin {
         idempotency: Idempotency,
         request: v1::ClusterUpgradeRequest,
     ) -> Result<ClusterUpgrade, Error> {
-        let answer = self.call(idempotency, request, VersionsClient::cluster_upgrade).await;
+        let answer = self.call(idempotency, request, rpc::versions::CLUSTER_UPGRADE).await;
         match answer {
             Ok(v1::ClusterUpgradeResponse { previous_version, version }) => {
                 Ok(ClusterUpgrade { previous_version, version })

@@ -69,7 +69,13 @@ impl<'a> Reset<'a> {
     /// # Errors
     /// Same as awaiting the reset itself.
     pub async fn outcome(self) -> Result<ResetOutcome, Error> {
-        observe::call("reset", Some(self.limit.policy), self.run()).await
+        self.start().await
+    }
+
+    /// Keeps the call from being compiled in each crate that awaits it.
+    #[inline(never)]
+    fn start(self) -> BoxFuture<'a, Result<ResetOutcome, Error>> {
+        observe::call("reset", Some(self.limit.policy), self.run())
     }
 
     async fn run(self) -> Result<ResetOutcome, Error> {
@@ -103,7 +109,7 @@ impl<'a> IntoFuture for Reset<'a> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        observe::call("reset", Some(self.limit.policy), async { self.run().await.map(drop) })
+        Box::pin(async { self.start().await.map(drop) })
     }
 }
 
@@ -158,8 +164,7 @@ impl<'a> Refund<'a> {
         let refund = async move {
             match &charge.stored {
                 Some(stored) => dispatcher.unary(deadline).refund(stored).await,
-                None if is_rollback => dispatcher.roll_back(&charge, dispatcher.operation_deadline(deadline)).await,
-                None => dispatcher.refund(&charge, dispatcher.operation_deadline(deadline)).await,
+                None => dispatcher.refund(&charge, is_rollback, dispatcher.operation_deadline(deadline)).await,
             }
         };
         self.dispatcher.background_refunds.complete(observe::call("refund", None, refund)).await

@@ -90,7 +90,13 @@ impl Settle {
 
     async fn complete(self) -> Result<(Settled, Target), Error> {
         let dispatcher = Arc::clone(&self.dispatcher);
-        dispatcher.background_refunds.complete(observe::call("settle", None, self.run())).await
+        dispatcher.background_refunds.complete(self.start()).await
+    }
+
+    /// Keeps the call from being compiled in each crate that awaits it.
+    #[inline(never)]
+    fn start(self) -> BoxFuture<'static, Result<(Settled, Target), Error>> {
+        observe::call("settle", None, self.run())
     }
 
     async fn run(self) -> Result<(Settled, Target), Error> {

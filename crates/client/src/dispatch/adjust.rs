@@ -80,17 +80,14 @@ impl Dispatcher {
         }
     }
 
-    /// Refunds `charge`, and returns the number of limits that changed. All shards are asked concurrently, so that an
-    /// unavailable one does not block the others.
-    pub(crate) async fn refund(&self, charge: &Charge, deadline: Instant) -> Result<usize, Error> {
-        let refunds = charge.parts.iter().map(|part| self.adjust_charge(part, deadline, KeyCommand::Refund(part)));
+    /// Refunds `charge` or [rolls it back](Self::rollback_of), and returns the number of limits that changed. All shards
+    /// are asked concurrently, so that an unavailable one does not block the others.
+    pub(crate) async fn refund(&self, charge: &Charge, is_rollback: bool, deadline: Instant) -> Result<usize, Error> {
+        let refunds = charge.parts.iter().map(|part| {
+            let command = if is_rollback { self.rollback_of(part) } else { KeyCommand::Refund(part) };
+            self.adjust_charge(part, deadline, command)
+        });
         total_changed(join_all(refunds).await)
-    }
-
-    /// Like [`refund`](Self::refund), for a request that was not admitted.
-    pub(crate) async fn roll_back(&self, charge: &Charge, deadline: Instant) -> Result<usize, Error> {
-        let rollbacks = charge.parts.iter().map(|part| self.adjust_charge(part, deadline, self.rollback_of(part)));
-        total_changed(join_all(rollbacks).await)
     }
 
     /// Returns the command that undoes `part` for a request that was not admitted. Only a token bucket tells it from a refund.

@@ -255,9 +255,10 @@ impl Dispatcher {
     async fn refund_all(&self, parts: Vec<ShardCharge>) -> Vec<ShardCharge> {
         let deadline = Instant::now() + caps::BACKGROUND_REFUND_TIMEOUT;
         // A refund answers with only a count, so each charge that an invoice depends on gets a refund of its own.
+        let records_usage = |policy| self.policy_is(policy, |policy| policy.record_usage);
         let mut separated = Vec::new();
         for mut part in parts {
-            for item in part.items.extract_if(.., |item| item.cost > Cost::ZERO && self.records_usage(item.policy)) {
+            for item in part.items.extract_if(.., |item| item.cost > Cost::ZERO && records_usage(item.policy)) {
                 separated.push((ShardCharge { cluster: part.cluster, receipt: part.receipt, items: vec![item] }, true));
             }
             if !part.items.is_empty() {
@@ -276,10 +277,5 @@ impl Dispatcher {
             }
         });
         unrefunded.map(|((part, _), _)| part).collect()
-    }
-
-    fn records_usage(&self, policy: PolicyId) -> bool {
-        let routes = self.engine.routes.load();
-        routes.as_ref().and_then(|routes| routes.policies.set.get(policy)).is_some_and(|policy| policy.record_usage)
     }
 }

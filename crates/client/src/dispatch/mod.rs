@@ -31,6 +31,7 @@ mod submit;
 pub(crate) mod unary;
 pub(crate) mod waiters;
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -76,6 +77,8 @@ pub(crate) struct Dispatcher {
     denial_cache: Option<DenialCache>,
     /// The policies and keys that have denied a call on several shards.
     denied_keys: DeniedKeys,
+    /// The time that the latest of those denials took.
+    denial_micros: AtomicU64,
     leases: Option<Arc<Leases>>,
     fallbacks: Fallbacks,
     pub(crate) in_flight_limit: Option<InFlightLimit>,
@@ -122,6 +125,7 @@ impl Dispatcher {
             deadline,
             denial_cache,
             denied_keys,
+            denial_micros: AtomicU64::new(0),
             leases: None,
             fallbacks,
             in_flight_limit,

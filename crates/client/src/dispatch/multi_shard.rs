@@ -74,9 +74,9 @@ pub(crate) async fn run(
         let sent = Instant::now();
         let may_roll_back = groups.len() > 1 && !spec.peek;
         let mut unanswered = Vec::new();
-        if may_roll_back && dispatcher.is_likely_denied(spec, sent) {
+        if may_roll_back && dispatcher.should_precheck(spec.limits.iter().map(Limit::name), sent, deadline) {
             let peeked = ShardResults::collect(dispatcher, groups.clone(), true, deadline, options).await;
-            peeked.remember_denials(dispatcher, sent);
+            peeked.remember_denials(dispatcher, sent, deadline);
             if !peeked.decisions.is_empty() || peeked.may_have_charged || Instant::now() >= deadline {
                 return peeked.decide(dispatcher, spec, deadline, options).await;
             }
@@ -85,9 +85,8 @@ pub(crate) async fn run(
         }
         let mut results = ShardResults::collect(dispatcher, groups, false, deadline, options).await;
         results.add_late_denials(unanswered);
-        // If one round takes more than half of the deadline, there is no time for a precheck.
-        if may_roll_back && results.is_denied() && Instant::now() <= halfway(sent, deadline) {
-            results.remember_denials(dispatcher, sent);
+        if may_roll_back && results.is_denied() {
+            results.remember_denials(dispatcher, sent, deadline);
         }
         // Refund only once it is certain that the whole check will be retried.
         if let Some(failure) = results.retryable_failure()
@@ -249,8 +248,8 @@ impl<'a> ShardResults<'a> {
         }
     }
 
-    fn remember_denials(&self, dispatcher: &Dispatcher, sent: Instant) {
-        self.decisions.iter().for_each(|decision| dispatcher.remember_denied_keys(decision, sent));
+    fn remember_denials(&self, dispatcher: &Dispatcher, sent: Instant, deadline: Instant) {
+        self.decisions.iter().for_each(|decision| dispatcher.remember_denied_keys(decision, sent, deadline));
     }
 
     fn is_denied(&self) -> bool {

@@ -199,7 +199,7 @@ impl Task {
             }
         };
         let Ok(stop) = stop else { return };
-        let released = self.dispatcher.refund(&self.charge, stop.deadline).await;
+        let released = self.dispatcher.refund(&self.charge, false, stop.deadline).await;
         match (stop.result, released) {
             (Some(result), released) => drop(result.send(released)),
             (None, Ok(_)) => {}

@@ -4,6 +4,8 @@
 //! such a call, until its `retry_after` or a grant. That memory is only a hint: the cluster makes every decision.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use quorate_core::DenialReason;
 use tokio::time::{Instant, timeout_at};
@@ -16,15 +18,25 @@ use crate::types::decision::{Decision, LOCAL_SHARD, LimitDecision};
 use crate::types::policies::Property;
 
 impl Dispatcher {
-    /// Returns whether a call on several shards should peek first.
-    pub(super) fn is_likely_denied(&self, spec: &CheckSpec<'_>, now: Instant) -> bool {
-        self.denied_keys.contains_any(spec.limits.iter().map(Limit::name), now) && self.has_rollbacks()
+    /// Returns whether a call on several shards is likely to be denied, and has time for two round trips.
+    pub(super) fn should_precheck<'a>(
+        &self,
+        names: impl Iterator<Item = (&'a str, &'a str)>,
+        now: Instant,
+        deadline: Instant,
+    ) -> bool {
+        let round_trip = Duration::from_micros(self.denial_micros.load(Ordering::Relaxed));
+        self.denied_keys.contains_any(names, now) && now + 2 * round_trip <= deadline && self.has_rollbacks()
     }
 
-    /// Remembers the limits that deny in `decision`, whose call was `sent` at that time.
-    pub(super) fn remember_denied_keys(&self, decision: &Decision, sent: Instant) {
+    /// Remembers the limits that deny in `decision`, unless a second round trip would have missed the `deadline`.
+    pub(super) fn remember_denied_keys(&self, decision: &Decision, sent: Instant, deadline: Instant) {
         for limit in decision.limits.iter().filter(|it| !it.allowed && !it.shadow && it.receipt.shard != LOCAL_SHARD) {
-            self.denied_keys.insert((&*limit.policy, &*limit.key), sent, limit.retry_after);
+            let round_trip = sent.elapsed();
+            if sent + 2 * round_trip <= deadline {
+                self.denial_micros.store(round_trip.as_micros() as u64, Ordering::Relaxed);
+                self.denied_keys.insert((&*limit.policy, &*limit.key), sent, limit.retry_after);
+            }
         }
     }
 
@@ -49,7 +61,9 @@ impl Dispatcher {
     /// Runs the precheck of a call that a node will coordinate, and returns its denial if that is the answer.
     pub(super) async fn precheck(self: &Arc<Self>, spec: &CheckSpec<'_>, deadline: Instant) -> Option<Decision> {
         let mut peek = self.precheck_of(spec);
-        peek.validate().ok()?;
+        if !self.is_multi_shard(spec) || peek.validate().is_err() {
+            return None;
+        }
         let options = FallbackOptions { fallback: Some(Fallback::FailClosed), ..FallbackOptions::default() };
         let peeked = multi_shard::run_boxed(self, &mut peek, RetryState::for_check(self, deadline), deadline, options);
         // The endpoints may be reachable where the leaders are not, so they keep most of a long deadline.

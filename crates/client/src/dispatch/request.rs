@@ -30,7 +30,8 @@ struct Request {
     call: v1::LimitsCheckRequest,
     /// The time to live, for a reservation.
     reserve: Option<Micros>,
-    refunds_if_late: bool,
+    /// The caller's deadline, if the call outlasts it.
+    abandoned_at: Option<Instant>,
 }
 
 impl Request {
@@ -40,12 +41,11 @@ impl Request {
         loop {
             let mut unary =
                 self.dispatcher.unary(Some(deadline.saturating_duration_since(Instant::now()))).with_id(&self.id);
-            unary.waits_for_frame = self.refunds_if_late;
+            unary.abandoned_at = self.abandoned_at;
             let call = if may_advance { self.call.clone() } else { std::mem::take(&mut self.call) };
             let decision = match self.reserve {
                 None => unary.check(call).await?.decision,
-                // Boxed, so that checks keep a small future.
-                Some(ttl) => Box::pin(unary.reserve(call.limits, Some(to_duration(ttl)))).await?.decision,
+                Some(ttl) => unary.reserve(call.limits, Some(to_duration(ttl))).await?.decision,
             };
             let is_refunded = decision.ended.as_ref().is_some_and(Ended::is_refunded_in_full);
             let is_stored_denial = decision.replayed && !decision.allowed;
@@ -88,8 +88,9 @@ impl Dispatcher {
             Err(error) => return finish(spec, Err(error)),
         };
         let refunds_if_late = spec.late.is_some() || id.origin == Origin::Generated;
+        let abandoned_at = refunds_if_late.then_some(deadline);
         let request =
-            Request { dispatcher: Arc::clone(self), id: id.clone(), call, reserve: options.reserve, refunds_if_late };
+            Request { dispatcher: Arc::clone(self), id: id.clone(), call, reserve: options.reserve, abandoned_at };
         let mut late = None;
         let result = if refunds_if_late {
             let run = request.run(deadline + caps::BACKGROUND_REFUND_TIMEOUT).boxed();

@@ -1,6 +1,6 @@
 //! Routes a check: resolves its policies and finds the shards that own its keys.
 
-use quorate_core::{AlgorithmDef, Mode, PolicyId, ShardId, ShardVersion};
+use quorate_core::{AlgorithmDef, Mode, PolicyDef, PolicyId, ShardId, ShardVersion};
 
 use super::Dispatcher;
 use crate::error::{Error, ErrorKind};
@@ -33,18 +33,20 @@ impl Dispatcher {
         Ok(spec.limits.iter().map(|limit| routes.shard_of(limit.key.as_bytes())).collect())
     }
 
+    /// Returns whether the latest policy set has `policy`, and it passes `test`.
+    pub(super) fn policy_is(&self, policy: PolicyId, test: impl FnOnce(&PolicyDef) -> bool) -> bool {
+        self.engine.routes.load().as_ref().and_then(|routes| routes.policies.set.get(policy)).is_some_and(test)
+    }
+
     /// Returns whether `policy` is a leaky bucket and not disabled, so that an allowed check takes a slot in its queue.
     pub(crate) fn is_leaky_bucket(&self, policy: PolicyId) -> bool {
-        let routes = self.engine.routes.load();
-        let policy = routes.as_ref().and_then(|routes| routes.policies.set.get(policy));
-        let policy = policy.filter(|policy| policy.mode != Mode::Disabled);
-        policy.is_some_and(|policy| matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. }))
+        self.policy_is(policy, |it| {
+            it.mode != Mode::Disabled && matches!(it.algorithm, AlgorithmDef::LeakyBucket { .. })
+        })
     }
 
     pub(super) fn is_token_bucket(&self, policy: PolicyId) -> bool {
-        let routes = self.engine.routes.load();
-        let policy = routes.as_ref().and_then(|routes| routes.policies.set.get(policy));
-        policy.is_some_and(|policy| matches!(policy.algorithm, AlgorithmDef::TokenBucket { .. }))
+        self.policy_is(policy, |it| matches!(it.algorithm, AlgorithmDef::TokenBucket { .. }))
     }
 
     /// Returns whether the cluster's version has rollbacks and prechecks.
@@ -56,11 +58,11 @@ impl Dispatcher {
     /// Returns whether `limit` is a token bucket that seems to have open reservations: it takes longer to recover than
     /// to refill.
     pub(crate) fn has_holds(&self, limit: &LimitDecision) -> bool {
-        let routes = self.engine.routes.load();
-        let Some(policy) = routes.as_ref().and_then(|routes| routes.policies.set.get(limit.id)) else { return false };
-        let AlgorithmDef::TokenBucket { refill, .. } = policy.algorithm else { return false };
-        let missing = AlgorithmDef::TokenBucket { capacity: limit.used, refill };
-        policy.block_for.is_none() && limit.reset_after > to_duration(missing.recovery_time())
+        self.policy_is(limit.id, |policy| {
+            let AlgorithmDef::TokenBucket { refill, .. } = policy.algorithm else { return false };
+            let missing = AlgorithmDef::TokenBucket { capacity: limit.used, refill };
+            policy.block_for.is_none() && limit.reset_after > to_duration(missing.recovery_time())
+        })
     }
 
     /// Returns whether the policy called `name` has `property`. For most policies that takes one atomic load.
@@ -90,7 +92,7 @@ impl Dispatcher {
     }
 
     /// Calls `f` with the policy called `name` in the latest policy set, if there is one.
-    pub(crate) fn with_policy<T>(&self, name: &str, f: impl FnOnce(&quorate_core::PolicyDef) -> T) -> Option<T> {
+    pub(crate) fn with_policy<T>(&self, name: &str, f: impl FnOnce(&PolicyDef) -> T) -> Option<T> {
         self.engine.routes.load().as_ref().and_then(|routes| routes.policies.named(name)).map(f)
     }
 

@@ -1,4 +1,4 @@
-//! Calls with request IDs, idempotency keys and handles, for services that limit on behalf of others.
+//! Calls for gateways and proxies, which act under the tokens of their own callers.
 //!
 //! [`Limits`] wraps the `quorate.v1.Limits` gRPC service, and says when to prefer it to a [`Client`].
 
@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_core::Amounts;
 use quorate_proto::v1;
 use quorate_proto::v1::batched_call::Method;
@@ -171,17 +172,17 @@ impl Limits {
 
     /// Checks one or several limits, all or nothing. A grant of a concurrency limit comes with [`Checked::permit`].
     pub async fn check(&self, spec: impl Into<CheckSpec<'_>>) -> Result<Checked, Error> {
-        self.unary.check(to_wire(spec.into())?).await
+        self.decide(to_wire(spec.into())?).await
     }
 
     /// Like [`check`](Self::check), and a grant also comes with [`Checked::refund`].
     pub async fn check_refundable(&self, spec: impl Into<CheckSpec<'_>>) -> Result<Checked, Error> {
-        self.unary.check(v1::LimitsCheckRequest { refundable: true, ..to_wire(spec.into())? }).await
+        self.decide(v1::LimitsCheckRequest { refundable: true, ..to_wire(spec.into())? }).await
     }
 
     /// Like [`check`](Self::check), but fails as invalid unless one of the policies is a concurrency limit.
     pub async fn permit(&self, spec: impl Into<CheckSpec<'_>>) -> Result<Checked, Error> {
-        self.unary.check(v1::LimitsCheckRequest { require_permit: true, ..to_wire(spec.into())? }).await
+        self.decide(v1::LimitsCheckRequest { require_permit: true, ..to_wire(spec.into())? }).await
     }
 
     /// Charges an estimate that can be settled for `ttl`: one minute by default, and at most one hour.
@@ -275,6 +276,12 @@ impl Limits {
     pub async fn authenticate(&self) -> Result<Principal, Error> {
         let response = self.unary.call_with(Idempotency::ReadOnly, self.unary.deadline, None).await;
         response.map(|(principal, _)| Principal::from_wire(principal)).map_err(|error| error.charged(false))
+    }
+
+    /// Keeps the check from being compiled in each crate that awaits it.
+    #[inline(never)]
+    fn decide(&self, call: v1::LimitsCheckRequest) -> BoxFuture<'_, Result<Checked, Error>> {
+        Box::pin(self.unary.check(call))
     }
 }
 

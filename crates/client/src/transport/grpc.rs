@@ -21,7 +21,7 @@ use super::connection::Connection;
 use super::credentials::{Credentials, Version};
 use super::dial::Dialed;
 use super::wire::{ChannelStream, FrameStream, Incoming, Refusal, ReportError, Wire, WireError};
-use super::{handover, resolve, wall};
+use super::{handover, resolve, rpc, wall};
 use crate::caps;
 
 /// The interval and the timeout of keepalive pings, which detect a dead peer.
@@ -194,14 +194,14 @@ impl Wire for Grpc {
     }
 
     fn report(&self, address: &str, report: v1::FalsePositiveReport) -> BoxFuture<'static, Result<(), ReportError>> {
+        let report = rpc::encode(quorate_proto::rpc::checks::REPORT_FALSE_POSITIVE, &report);
         let (credentials, address, mut report) = (self.credentials.clone(), address.to_owned(), request(report));
         async move {
             credentials.refresh().await;
             credentials.authorize(&mut report).map_err(ReportError::Refused)?;
             let dialed = timeout(caps::TCP_CONNECT_TIMEOUT, responsive_channel(&address, &credentials)).await;
             let silent = |_| WireError::new(format!("no response within {:?}", caps::TCP_CONNECT_TIMEOUT));
-            let mut client = ChecksClient::new(dialed.map_err(silent)??);
-            client.report_false_positive(report).await.map(|_| ()).map_err(|status| report_error(&status))
+            rpc::unary(dialed.map_err(silent)??, report).await.map(drop).map_err(|status| report_error(&status))
         }
         .boxed()
     }

@@ -8,6 +8,7 @@ pub(crate) mod grpc;
 mod handover;
 pub(crate) mod pool;
 mod resolve;
+pub(crate) mod rpc;
 pub(crate) mod token;
 pub(crate) mod unary;
 pub(crate) mod wall;

@@ -24,6 +24,9 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::fake::{self, Fake};
 
 const NO_POLICIES: &[PolicyDef] = &[];
+// The expected versions that select a response of `policy_apply`.
+const LARGE_RESPONSE: u64 = 100;
+const TOO_MANY_PARTS: u64 = 101;
 
 /// A fake node that is served over gRPC.
 #[derive(Clone)]
@@ -122,7 +125,11 @@ impl v1::admin_server::Admin for Node {
         }
         let added = |policy: v1::Policy| v1::PolicyChange { name: policy.name, kind: 1 };
         let changes = request.policies.into_iter().map(added).collect();
-        let warnings = vec!["a warning".into()];
+        let warnings = match request.expected_version {
+            LARGE_RESPONSE => vec!["w".repeat(5 << 20)],
+            TOO_MANY_PARTS => vec![String::new(); quorate_core::caps::MESSAGE_PARTS + 1],
+            _ => vec!["a warning".into()],
+        };
         Ok(Response::new(v1::PolicyApplyResponse { version: 6, changes, warnings, ..Default::default() }))
     }
 
@@ -562,4 +569,15 @@ async fn interrupted_backup_returns_an_error() {
     assert_eq!(backup.next().await.unwrap().as_deref(), Some(&b"two"[..]));
     let error = backup.next().await.unwrap_err();
     assert!(error.to_string().contains("group 3 cannot be saved"), "{error}");
+}
+
+#[tokio::test]
+async fn admin_response_may_be_large_but_its_parts_are_limited() {
+    let (address, _stop) = serve(&Fake::new(1), 1).await;
+    let admin = Admin::new([address]).unwrap().deadline(Duration::from_secs(60));
+    let apply = |version| admin.policies().apply(NO_POLICIES).expect_version(PolicyVersion(version));
+    assert_eq!(apply(LARGE_RESPONSE).await.unwrap().warnings[0].len(), 5 << 20);
+    let error = apply(TOO_MANY_PARTS).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Invalid);
+    assert!(error.to_string().contains("too many parts"), "{error}");
 }

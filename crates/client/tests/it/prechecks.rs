@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::testing::FakeCluster;
-use quorate_client::{Client, DenialReason, Fallback, Limit, limit};
+use quorate_client::{CheckSpec, Client, DenialReason, Fallback, Limit, limit};
 use tokio::time::{Instant, sleep};
 
 const ROUND_TRIP: Duration = Duration::from_millis(10);
@@ -126,4 +126,35 @@ async fn distant_cluster_gets_no_prechecks() {
     service.cluster.set_slow(ROUND_TRIP * 3);
     assert!(!service.client.check_all(service.limits("user", 2)).await.unwrap().allowed);
     assert_eq!(service.check("user", 1).await, (true, 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_peeks_first_only_if_its_own_deadline_allows_two_round_trips() {
+    let (short, long) = (ROUND_TRIP * 3 / 2, ROUND_TRIP * 10);
+    for kind in ["frames", "generated ID", "handle"] {
+        for (first, second, round_trips) in [(short, short, 1), (long, short, 1), (long, long, 2)] {
+            let service = Service::start().await;
+            let is_allowed = async |cost, deadline| {
+                let (client, limits) = (&service.client, service.limits("user", cost));
+                match kind {
+                    "frames" => client.check_all(limits).deadline(deadline).await.map(|it| it.allowed),
+                    "handle" => {
+                        client.reserve_all(limits).with_handle().deadline(deadline).await.map(|it| it.allowed())
+                    }
+                    _ => client
+                        .limits()
+                        .deadline(deadline)
+                        .check(CheckSpec::from_iter(limits))
+                        .await
+                        .map(|it| it.decision.allowed),
+                }
+            };
+            let case = format!("{kind}: denied within {first:?}, repeated within {second:?}");
+            assert!(!is_allowed(2, first).await.expect(&case), "{case}");
+            sleep(long).await;
+            let start = Instant::now();
+            assert!(is_allowed(1, second).await.expect(&case), "{case}");
+            assert_eq!(start.elapsed(), ROUND_TRIP * round_trips, "{case}");
+        }
+    }
 }

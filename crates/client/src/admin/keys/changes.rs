@@ -1,8 +1,7 @@
 //! Changes the plans of keys with options: later, with the end of a period, or in the order of a billing system's events.
 
 use quorate_core::{PlanChange, Subscription};
-use quorate_proto::v1::plans_client::PlansClient;
-use quorate_proto::{convert, v1};
+use quorate_proto::{convert, rpc, v1};
 
 use super::plans::incomplete;
 use super::{is_unimplemented, on_old_nodes};
@@ -42,7 +41,7 @@ pub struct PlanWarning {
 }
 
 impl PlanChangeResult {
-    pub(crate) fn from_wire(wire: v1::PlanChangeResult) -> Result<PlanChangeResult, Error> {
+    pub(super) fn from_wire(wire: v1::PlanChangeResult) -> Result<PlanChangeResult, Error> {
         let subscription = |wire: Option<v1::Subscription>| {
             convert::subscription_from_wire(&wire.ok_or_else(incomplete)?).map_err(|it| malformed(&it))
         };
@@ -101,7 +100,7 @@ impl Admin {
             let changes = chunk.iter().map(convert::plan_change_to_wire).collect();
             let request = v1::PlanChangeRequest { changes, top_up: true, dry_run };
             let idempotency = if dry_run { Idempotency::ReadOnly } else { Idempotency::Idempotent };
-            let results = match self.call(idempotency, request, PlansClient::change).await {
+            let results = match self.call(idempotency, request, rpc::plans::CHANGE).await {
                 Ok(answer) if answer.results.len() != chunk.len() => Err(incomplete()),
                 Ok(answer) => answer.results.into_iter().map(PlanChangeResult::from_wire).collect(),
                 Err(error) if is_unimplemented(&error) && !dry_run && !chunk.iter().any(PlanChange::has_options) => {

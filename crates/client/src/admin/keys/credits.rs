@@ -1,8 +1,7 @@
 //! Adds, voids and reads the prepaid units of keys under policies with `credits`.
 
 use quorate_core::{CreditChange, Credited, KeyCredits};
-use quorate_proto::v1;
-use quorate_proto::v1::plans_client::PlansClient;
+use quorate_proto::{rpc, v1};
 
 use super::{Page, on_old_nodes};
 use crate::admin::Admin;
@@ -28,7 +27,7 @@ impl Admin {
     /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 6.
     pub async fn credits_change(&self, policy: &str, change: CreditChange) -> Result<Credited, Error> {
         let request = v1::CreditsChangeRequest::new(policy, change);
-        let answer = self.call(Idempotency::Idempotent, request, PlansClient::credits_change).await;
+        let answer = self.call(Idempotency::Idempotent, request, rpc::plans::CREDITS_CHANGE).await;
         answer.map(Credited::from).map_err(on_old_nodes)
     }
 
@@ -38,7 +37,7 @@ impl Admin {
     /// Fails like [`credits_change`](Self::credits_change) if the policy or the cluster has no credits.
     pub async fn credits_get(&self, policy: &str, key: &str) -> Result<KeyCredits, Error> {
         let request = v1::NamedKey { policy: policy.to_owned(), key: key.to_owned() };
-        let answer = self.call(Idempotency::ReadOnly, request, PlansClient::credits_get).await;
+        let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_GET).await;
         answer.map(KeyCredits::from).map_err(on_old_nodes)
     }
 
@@ -55,8 +54,7 @@ impl Admin {
     ) -> Result<Page<KeyCredits>, Error> {
         let page_token = page.unwrap_or_default().to_owned();
         let request = v1::CreditsListRequest { policy: policy.to_owned(), below, page_size: 0, page_token };
-        let answer =
-            self.call(Idempotency::ReadOnly, request, PlansClient::credits_list).await.map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_LIST).await.map_err(on_old_nodes)?;
         Ok(Page::new(answer.balances.into_iter().map(KeyCredits::from).collect(), answer.next_page_token))
     }
 }

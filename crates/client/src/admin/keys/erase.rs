@@ -1,8 +1,7 @@
 //! Removes all that the cluster holds under a key's text.
 
 use quorate_core::{Erased, ErasedPolicy};
-use quorate_proto::v1;
-use quorate_proto::v1::keys_client::KeysClient;
+use quorate_proto::{rpc, v1};
 
 use super::on_old_nodes;
 use crate::admin::Admin;
@@ -35,7 +34,7 @@ impl Erasure {
         erased.needs_force()
     }
 
-    pub(crate) fn from_wire(wire: v1::EraseResponse) -> Erasure {
+    fn from_wire(wire: v1::EraseResponse) -> Erasure {
         let v1::EraseResponse { plan, scheduled, policies, audit_entries, unreachable, scoped } = wire;
         let policies = policies.into_iter().map(ErasedPolicy::from).collect();
         Erasure { plan, scheduled, policies, audit_entries, unreachable, scoped }
@@ -73,6 +72,6 @@ impl Admin {
 
     async fn send_erase(&self, request: v1::EraseRequest) -> Result<Erasure, Error> {
         let idempotency = if request.dry_run { Idempotency::ReadOnly } else { Idempotency::Idempotent };
-        self.call(idempotency, request, KeysClient::erase).await.map(Erasure::from_wire).map_err(on_old_nodes)
+        self.call(idempotency, request, rpc::keys::ERASE).await.map(Erasure::from_wire).map_err(on_old_nodes)
     }
 }

@@ -5,8 +5,7 @@ use std::time::Duration;
 use quorate_core::ScheduledChange;
 use quorate_core::{AlgorithmDef, Assignment, DenialReason, Override, PolicyDef, ShardId, Stamp};
 use quorate_proto::convert;
-use quorate_proto::v1;
-use quorate_proto::v1::keys_client::KeysClient;
+use quorate_proto::{rpc, v1};
 
 use super::{on_old_nodes, overrides, plans};
 use crate::admin::Admin;
@@ -132,7 +131,7 @@ impl Admin {
     /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if `policy` does not exist.
     pub async fn explain(&self, key: &str, policy: Option<&str>) -> Result<Explanation, Error> {
         let request = v1::ExplainRequest { key: key.to_owned(), policy: policy.unwrap_or_default().to_owned() };
-        let answer = self.call(Idempotency::ReadOnly, request, KeysClient::explain).await.map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::ReadOnly, request, rpc::keys::EXPLAIN).await.map_err(on_old_nodes)?;
         Ok(Explanation {
             policies: answer.policies.into_iter().map(KeyReport::from_wire).collect::<Result<_, _>>()?,
             shard: ShardId(answer.shard),
@@ -149,7 +148,7 @@ impl Admin {
 }
 
 impl KeyReport {
-    pub(crate) fn from_wire(wire: v1::KeyReport) -> Result<KeyReport, Error> {
+    fn from_wire(wire: v1::KeyReport) -> Result<KeyReport, Error> {
         let def = policy_from_wire(wire.policy.unwrap_or_default())?;
         let key_override = wire.key_override.as_ref().map(overrides::from_wire).transpose()?;
         let denial = |denial: &v1::Denial| RecentDenial {

@@ -5,8 +5,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_core::{Anchor, Override, Rate};
-use quorate_proto::v1::keys_client::KeysClient;
-use quorate_proto::{convert, v1};
+use quorate_proto::{convert, rpc, v1};
 
 use super::on_old_nodes;
 use super::plans::Page;
@@ -179,7 +178,7 @@ impl Admin {
         for chunk in new.chunks(caps::OVERRIDES_PER_CALL) {
             let overrides = chunk.iter().map(NewOverride::to_wire).collect();
             let request = v1::OverrideSetRequest { overrides, top_up: true, dry_run };
-            let answer = self.call(idempotency, request, KeysClient::override_set).await;
+            let answer = self.call(idempotency, request, rpc::keys::OVERRIDE_SET).await;
             let is_partly_set = !dry_run && !changes.is_empty();
             let answer =
                 answer.map_err(|error| if is_partly_set { error.charged(true) } else { on_old_nodes(error) })?;
@@ -206,7 +205,7 @@ impl Admin {
     pub async fn override_remove(&self, policy: &str, key: &str) -> Result<bool, Error> {
         let keys = vec![v1::NamedKey { policy: policy.to_owned(), key: key.to_owned() }];
         let answer =
-            self.call(Idempotency::Idempotent, v1::OverrideRemoveRequest { keys }, KeysClient::override_remove).await;
+            self.call(Idempotency::Idempotent, v1::OverrideRemoveRequest { keys }, rpc::keys::OVERRIDE_REMOVE).await;
         answer.map_err(on_old_nodes)?.removed.pop().ok_or_else(incomplete)
     }
 
@@ -238,7 +237,7 @@ impl Admin {
             .map_err(|_| Error::new(ErrorKind::Invalid, "the page token is damaged; start the listing again"))?;
         let policy = policy.unwrap_or_default().to_owned();
         let request = v1::OverrideListRequest { policy, page_token: token.into(), page_size: 0 };
-        let page = self.call(Idempotency::ReadOnly, request, KeysClient::override_list).await.map_err(on_old_nodes)?;
+        let page = self.call(Idempotency::ReadOnly, request, rpc::keys::OVERRIDE_LIST).await.map_err(on_old_nodes)?;
         let mut items = Vec::new();
         for wire in page.overrides {
             items.push(KeyOverride { value: from_wire(&wire)?, policy: wire.policy });

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::Subscription;
 use quorate_core::{Assignment, Override};
-use quorate_proto::v1::plans_client::PlansClient;
-use quorate_proto::{convert, v1};
+use quorate_proto::{convert, rpc, v1};
 
 use super::on_old_nodes;
 use crate::admin::Admin;
@@ -74,7 +73,7 @@ impl Admin {
         for chunk in assignments.chunks(caps::OVERRIDES_PER_CALL) {
             let assignments = chunk.iter().map(convert::assignment_to_wire).collect();
             let request = v1::PlanAssignRequest { assignments, top_up: true };
-            let answer = self.call(Idempotency::Idempotent, request, PlansClient::assign).await;
+            let answer = self.call(Idempotency::Idempotent, request, rpc::plans::ASSIGN).await;
             let answer =
                 answer.map_err(|error| if all.is_empty() { on_old_nodes(error) } else { error.charged(true) })?;
             all.extend(previous(&answer, chunk.len())?);
@@ -88,7 +87,7 @@ impl Admin {
     /// [`ErrorKind::Conflict`] below cluster version 4.
     pub async fn plan_unassign(&self, key: &str) -> Result<Option<Assignment>, Error> {
         let request = v1::PlanUnassignRequest { keys: vec![key.to_owned()] };
-        let answer = self.call(Idempotency::Idempotent, request, PlansClient::unassign).await.map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::Idempotent, request, rpc::plans::UNASSIGN).await.map_err(on_old_nodes)?;
         Ok(previous(&answer, 1)?.pop().flatten())
     }
 
@@ -97,7 +96,7 @@ impl Admin {
     /// # Errors
     /// [`ErrorKind::Conflict`] below cluster version 4.
     pub async fn plan_list(&self) -> Result<Vec<Plan>, Error> {
-        let answer = self.call(Idempotency::ReadOnly, v1::PlanListRequest {}, PlansClient::list).await;
+        let answer = self.call(Idempotency::ReadOnly, v1::PlanListRequest {}, rpc::plans::LIST).await;
         let limit = |(policy, numbers)| Ok((policy, convert::numbers_from_wire(numbers).map_err(|it| malformed(&it))?));
         let plan = |v1::Plan { name, limits, keys, scheduled_keys }| {
             Ok(Plan {
@@ -143,7 +142,7 @@ impl Admin {
     ) -> Result<v1::PlanMembersResponse, Error> {
         let [plan, page_token] = [plan, page].map(|text| text.unwrap_or_default().to_owned());
         let request = v1::PlanMembersRequest { plan, page_token, page_size: 0, with_scheduled };
-        self.call(Idempotency::ReadOnly, request, PlansClient::members).await.map_err(on_old_nodes)
+        self.call(Idempotency::ReadOnly, request, rpc::plans::MEMBERS).await.map_err(on_old_nodes)
     }
 }
 

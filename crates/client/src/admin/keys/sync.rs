@@ -3,8 +3,7 @@
 //! The revision is read before the subscription. A sync therefore never replaces one that has read a later state.
 
 use quorate_core::{PlanSync, Revision};
-use quorate_proto::v1;
-use quorate_proto::v1::plans_client::PlansClient;
+use quorate_proto::{rpc, v1};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 
@@ -47,7 +46,7 @@ impl Admin {
     pub async fn plan_revision(&self, key: &str) -> Result<Revision, Error> {
         let request = v1::PlanRevisionRequest { key: key.to_owned() };
         // The reading is logged, so it is retried like a write, but it never changes the subscription.
-        let answer = self.call(Idempotency::Idempotent, request, PlansClient::revision).await;
+        let answer = self.call(Idempotency::Idempotent, request, rpc::plans::REVISION).await;
         let answer = answer.map_err(|error| on_old_nodes(error).charged(false))?;
         answer.revision.parse::<Revision>().map_err(|problem| incomplete().caused_by(problem))
     }
@@ -73,7 +72,7 @@ impl Admin {
 
     async fn send_sync(&self, request: v1::PlanSyncRequest) -> Result<PlanChangeResult, Error> {
         let idempotency = if request.dry_run { Idempotency::ReadOnly } else { Idempotency::Idempotent };
-        PlanChangeResult::from_wire(self.call(idempotency, request, PlansClient::sync).await.map_err(on_old_nodes)?)
+        PlanChangeResult::from_wire(self.call(idempotency, request, rpc::plans::SYNC).await.map_err(on_old_nodes)?)
     }
 }
 

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_proto::v1;
-use quorate_proto::v1::keys_client::KeysClient;
+use quorate_proto::{rpc, v1};
 
 use super::on_old_nodes;
 use crate::admin::Admin;
@@ -43,7 +42,7 @@ impl Admin {
         kind: Idempotency,
         request: v1::AdvanceTimeRequest,
     ) -> Result<TimeAdvance, Error> {
-        let response = self.call(kind, request, KeysClient::advance_time).await.map_err(on_old_nodes)?;
+        let response = self.call(kind, request, rpc::keys::ADVANCE_TIME).await.map_err(on_old_nodes)?;
         Ok(TimeAdvance { shards: response.shards, longest: Duration::from_micros(response.longest_us) })
     }
 }

@@ -1,7 +1,6 @@
 //! Lifts the block of a key.
 
-use quorate_proto::v1;
-use quorate_proto::v1::keys_client::KeysClient;
+use quorate_proto::{rpc, v1};
 
 use super::on_old_nodes;
 use crate::admin::Admin;
@@ -24,7 +23,7 @@ impl Admin {
     /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 6.
     pub async fn unblock(&self, policy: &str, key: &str) -> Result<Unblocked, Error> {
         let request = v1::NamedKey { policy: policy.to_owned(), key: key.to_owned() };
-        let answer = self.call(Idempotency::Idempotent, request, KeysClient::unblock).await.map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::Idempotent, request, rpc::keys::UNBLOCK).await.map_err(on_old_nodes)?;
         Ok(Unblocked { was_blocked: answer.was_blocked })
     }
 }

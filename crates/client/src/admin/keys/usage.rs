@@ -1,9 +1,8 @@
 //! Reads the usage that policies with `record_usage` have recorded.
 
 use quorate_core::{Portion, Stamp};
-use quorate_proto::v1;
-use quorate_proto::v1::plans_client::PlansClient;
 use quorate_proto::v1::portion::Amount;
+use quorate_proto::{rpc, v1};
 
 use super::{Page, on_old_nodes};
 use crate::admin::Admin;
@@ -30,7 +29,7 @@ impl UsageQuery {
         UsageQuery { policy: policy.into(), ended: false, over: None, plan: None }
     }
 
-    pub(crate) fn to_wire(&self, page: Option<&str>) -> v1::UsageListRequest {
+    fn to_wire(&self, page: Option<&str>) -> v1::UsageListRequest {
         let amount = match self.over {
             Some(Portion::Units(units)) => Some(Amount::Units(units)),
             Some(Portion::Ppm(ppm)) => Some(Amount::Ppm(ppm)),
@@ -91,16 +90,6 @@ impl KeyUsage {
             incomplete,
         }
     }
-
-    #[cfg(any(test, feature = "testing"))]
-    pub(crate) fn from_core(window: quorate_core::WindowUsage, has_credits: bool) -> KeyUsage {
-        let from_credits = (has_credits || window.from_credits > 0).then_some(window.from_credits);
-        let quorate_core::WindowUsage {
-            key, plan, start, end, used, limit, has_ended: ended, is_closing: closing, ..
-        } = window;
-        let (key, plan) = (String::from_utf8_lossy(&key).into_owned(), plan.map(|plan| plan.to_string()));
-        KeyUsage { key, plan, start, end, used, from_credits, limit, ended, closing, incomplete: false }
-    }
 }
 
 impl Admin {
@@ -128,7 +117,7 @@ impl Admin {
     /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 4.
     pub async fn usage_list(&self, query: &UsageQuery, page: Option<&str>) -> Result<Page<KeyUsage>, Error> {
         let request = query.to_wire(page);
-        let answer = self.call(Idempotency::ReadOnly, request, PlansClient::usage_list).await.map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::USAGE_LIST).await.map_err(on_old_nodes)?;
         let items = answer.usage.into_iter().map(KeyUsage::from_wire).collect();
         Ok(Page { closing: answer.closing, ..Page::new(items, answer.next_page_token) })
     }
@@ -139,7 +128,7 @@ impl Admin {
     /// Same as [`usage_list`](Self::usage_list).
     pub async fn usage_get(&self, policy: &str, key: &str) -> Result<Vec<KeyUsage>, Error> {
         let request = v1::NamedKey { policy: policy.to_owned(), key: key.to_owned() };
-        let answer = self.call(Idempotency::ReadOnly, request, PlansClient::usage_get).await.map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::USAGE_GET).await.map_err(on_old_nodes)?;
         Ok(answer.usage.into_iter().map(KeyUsage::from_wire).collect())
     }
 }

@@ -4,15 +4,15 @@ use std::borrow::Borrow;
 
 use futures::future::BoxFuture;
 use quorate_core::{PolicyDef, PolicyVersion};
-use quorate_proto::v1::admin_client::AdminClient;
 use quorate_proto::v1::policy_commit_request::Change as Commit;
-use quorate_proto::{capabilities, convert, v1};
+use quorate_proto::{capabilities, convert, rpc, v1};
 use tonic::metadata::MetadataValue;
-use tonic::transport::Channel;
 
 use super::Policies;
-use crate::admin::call::Idempotency;
+use crate::admin::call::{Answer, Idempotency};
 use crate::error::{Error, ErrorKind};
+use crate::transport::grpc;
+use crate::transport::rpc::encode;
 
 /// Part of the message with which a node of release 0.1.0 rejects a policy that has options.
 const RELEASED_NODE_REFUSAL: &str = "algorithm: it is missing";
@@ -171,11 +171,12 @@ impl ApplyPolicies<'_> {
         let used = capabilities::FEATURES
             .iter()
             .find(|feature| request.policies.iter().any(|policy| feature.is_used_by(policy)));
-        let answer = if knows_options {
-            policies.admin.call(idempotency, request, AdminClient::policy_apply).await
-        } else {
-            policies.admin.call(idempotency, request, apply_without_options).await
-        };
+        let mut call = grpc::request(encode(rpc::admin::POLICY_APPLY, &request));
+        if !knows_options {
+            // The node then refuses to strip any options.
+            call.metadata_mut().append(capabilities::HEADER, MetadataValue::from_static(capabilities::WITHOUT_OPTIONS));
+        }
+        let answer = policies.admin.run_rounds(idempotency, call).await.and_then(Answer::decode);
         answer.map(applied).map_err(|error| match used {
             Some(feature)
                 if error.kind() == ErrorKind::Invalid && error.to_string().contains(RELEASED_NODE_REFUSAL) =>
@@ -185,15 +186,6 @@ impl ApplyPolicies<'_> {
             _ => error,
         })
     }
-}
-
-/// Applies policies for a caller that knows no options, so that the node refuses to strip any.
-async fn apply_without_options(
-    admin: &mut AdminClient<Channel>,
-    mut request: tonic::Request<v1::PolicyApplyRequest>,
-) -> Result<tonic::Response<v1::PolicyApplyResponse>, tonic::Status> {
-    request.metadata_mut().append(capabilities::HEADER, MetadataValue::from_static(capabilities::WITHOUT_OPTIONS));
-    admin.policy_apply(request).await
 }
 
 impl<'a> IntoFuture for ApplyPolicies<'a> {
@@ -233,7 +225,7 @@ impl<'a> IntoFuture for RemovePolicies<'a> {
         Box::pin(async move {
             let answer = match message {
                 Some(message) => policies.commit(idempotency, Commit::Remove(request), message).await,
-                None => policies.admin.call(idempotency, request, AdminClient::policy_remove).await,
+                None => policies.admin.call(idempotency, request, rpc::admin::POLICY_REMOVE).await,
             };
             answer.map(applied)
         })

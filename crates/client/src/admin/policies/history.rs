@@ -1,10 +1,8 @@
 //! Operator calls for the history of the policies: who changed what and why, and the set at an earlier version.
 
 use quorate_core::{PolicyDef, PolicyVersion, Stamp};
-use quorate_proto::v1;
-use quorate_proto::v1::admin_client::AdminClient;
 use quorate_proto::v1::policy_commit_request::Change;
-use quorate_proto::v1::policy_history_client::PolicyHistoryClient;
+use quorate_proto::{rpc, v1};
 
 use super::{Policies, policy_from_wire};
 use crate::admin::call::Idempotency;
@@ -78,7 +76,7 @@ impl Policies<'_> {
     /// # Errors
     /// Same as [`Admin::status`](crate::admin::Admin::status).
     pub async fn history(self) -> Result<Vec<PolicyRevision>, Error> {
-        let history = self.admin.call(Idempotency::ReadOnly, v1::PolicyHistoryRequest {}, PolicyHistoryClient::list);
+        let history = self.admin.call(Idempotency::ReadOnly, v1::PolicyHistoryRequest {}, rpc::policy_history::LIST);
         match history.await {
             Ok(history) => history.revisions.into_iter().map(revision).collect(),
             // Release 0.1.0 keeps only the names.
@@ -93,13 +91,13 @@ impl Policies<'_> {
     /// Returns the summaries of the most recent changes, newest first.
     pub(crate) async fn records(self) -> Result<Vec<PolicyRecord>, Error> {
         let request = v1::PolicyLogRequest {};
-        let log = self.admin.call(Idempotency::ReadOnly, request, AdminClient::policy_log);
+        let log = self.admin.call(Idempotency::ReadOnly, request, rpc::admin::POLICY_LOG);
         Ok(log.await?.records.into_iter().rev().map(record).collect())
     }
 
     pub(super) async fn fetch_version(self, version: PolicyVersion) -> Result<v1::PolicySet, Error> {
         let request = v1::PolicyVersionRequest { version: version.0 };
-        let set = self.admin.call(Idempotency::ReadOnly, request, PolicyHistoryClient::get);
+        let set = self.admin.call(Idempotency::ReadOnly, request, rpc::policy_history::GET);
         set.await.map_err(name_the_upgrade)
     }
 
@@ -111,7 +109,7 @@ impl Policies<'_> {
         message: String,
     ) -> Result<v1::PolicyApplyResponse, Error> {
         let request = v1::PolicyCommitRequest { change: Some(change), message };
-        let done = self.admin.call(idempotency, request, PolicyHistoryClient::commit);
+        let done = self.admin.call(idempotency, request, rpc::policy_history::COMMIT);
         done.await.map_err(name_the_upgrade)
     }
 }

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use futures::future::BoxFuture;
 use quorate_core::{PolicyDef, PolicyDefs, PolicyVersion};
 use quorate_proto::capabilities::Capabilities;
-use quorate_proto::v1::admin_client::AdminClient;
-use quorate_proto::{convert, v1};
+use quorate_proto::{convert, rpc, v1};
 
 pub use self::change::{Applied, ApplyPolicies, Change, RemovePolicies};
 pub use self::history::{PolicyEdit, PolicyRecord, PolicyRevision};
@@ -91,7 +90,7 @@ impl<'a> Policies<'a> {
     /// [`ErrorKind::NotFound`] if no policy has that name.
     pub async fn get(self, name: &str) -> Result<(PolicyDef, PolicyVersion), Error> {
         let request = v1::PolicyGetRequest { name: name.to_owned() };
-        let got = self.admin.call(Idempotency::ReadOnly, request, AdminClient::policy_get).await?;
+        let got = self.admin.call(Idempotency::ReadOnly, request, rpc::admin::POLICY_GET).await?;
         Ok((policy_from_wire(got.policy.unwrap_or_default())?, PolicyVersion(got.version)))
     }
 
@@ -118,7 +117,7 @@ impl<'a> Policies<'a> {
 
     async fn fetch(self, false_positives: bool) -> Result<v1::PolicyListResponse, Error> {
         let request = v1::PolicyListRequest { false_positives };
-        self.admin.call(Idempotency::ReadOnly, request, AdminClient::policy_list).await
+        self.admin.call(Idempotency::ReadOnly, request, rpc::admin::POLICY_LIST).await
     }
 }
 

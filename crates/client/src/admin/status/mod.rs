@@ -6,16 +6,17 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_core::{Epoch, Index, NodeId, PolicyVersion, ShardId, ShardVersion, Stamp, Term};
-use quorate_proto::v1;
-use quorate_proto::v1::admin_client::AdminClient;
+use quorate_proto::{rpc, v1};
 use tokio::time::Instant;
 
 pub use self::security::{AuthMode, InsecureCaller, SecurityStatus};
 use super::Admin;
-use super::call::{Idempotency, hedge_delay};
+use super::call::{Answer, Idempotency, hedge_delay};
 use super::memory::{BudgetStatus, MemoryPressure};
 use super::problem::{NodeProblem, UnreachableCause};
 use crate::error::Error;
+use crate::transport::grpc;
+use crate::transport::rpc::encode;
 
 /// The newest cluster version that release 0.1.0 supports.
 pub(super) const FIRST_RELEASE_VERSION: u32 = 2;
@@ -249,9 +250,10 @@ impl Admin {
     /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if no node responds.
     pub async fn status(&self) -> Result<ClusterStatus, Error> {
         let deadline = Instant::now() + self.deadline;
-        let request = v1::ClusterStatusRequest {};
-        let (answered, first) = self.run_rounds(Idempotency::ReadOnly, request, AdminClient::cluster_status).await?;
-        let mut first = ClusterStatus::from_proto(first);
+        let call = || grpc::request(encode(rpc::admin::CLUSTER_STATUS, &v1::ClusterStatusRequest {}));
+        let first = self.run_rounds(Idempotency::ReadOnly, call()).await?;
+        let answered = first.address;
+        let mut first = ClusterStatus::from_proto(first.decode()?);
         if first.has_control_leader() {
             return Ok(first);
         }
@@ -260,9 +262,7 @@ impl Admin {
         while let Some(address) = others.pop_front() {
             // Limit each attempt, so that a hanging node leaves time for the rest.
             let until = Instant::now() + hedge_delay(deadline, others.len());
-            let Some(other) = self.attempt(address, until, &request, &AdminClient::cluster_status).await else {
-                continue;
-            };
+            let Some(Ok(other)) = self.attempt(address, until, call()).await.map(Answer::decode) else { continue };
             let other = ClusterStatus::from_proto(other);
             if other.has_control_leader() {
                 return Ok(other.with_partition_warnings(&first.partitioned_nodes()));

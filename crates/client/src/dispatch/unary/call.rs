@@ -8,10 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
+use futures::future::BoxFuture;
 use prost::Message;
+use prost::bytes::Bytes;
+use quorate_proto::rpc::{limits, requests};
 use quorate_proto::v1::batched_call::Method;
-use quorate_proto::v1::limits_client::LimitsClient;
-use quorate_proto::v1::requests_client::RequestsClient;
 use quorate_proto::{trailers, v1};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, timeout_at};
@@ -28,6 +30,7 @@ use crate::caps;
 use crate::error::{Error, ErrorKind, group_by_error};
 use crate::transport::grpc::{connection_error, status_message};
 use crate::transport::pool::Peer;
+use crate::transport::rpc::{self, Encoded};
 use crate::transport::token::Token;
 use crate::transport::unary::{Attempts, Failover, Idempotency, Step, fail_over};
 
@@ -117,8 +120,12 @@ impl PooledAttempts<'_> {
     /// Connects to `peer` and sends the call. The inner error describes a failure that is not final.
     async fn attempt(&mut self, peer: &Peer) -> Result<Result<v1::BatchedResult, String>, Error> {
         let connections = &self.unary.connections;
-        if let (Some(fake), Some(method)) = (&connections.fake, &self.method) {
-            let answer = self.bounded(peer, self.attempt_deadline(), fake.call(method.clone())).await;
+        if let Some(fake) = &connections.fake {
+            let answer = match &self.method {
+                Some(method) => fake.call(method.clone()),
+                None => Box::pin(fake.exchange(limits::AUTHENTICATE.path, Request::new(Bytes::new())).map_ok(batched)),
+            };
+            let answer = self.bounded(peer, self.attempt_deadline(), answer).await;
             return self.conclude(answer);
         }
         let dial = connections.pool.connect(peer);
@@ -151,8 +158,7 @@ impl PooledAttempts<'_> {
         {
             return answer;
         }
-        // Only a call that goes by itself needs this large future.
-        Box::pin(send_alone(channel.clone(), request(self.method.clone(), to, deadline))).await
+        rpc::unary(channel.clone(), request(encode(self.method.as_ref()), to, deadline)).await.map(batched)
     }
 
     /// Waits for `answer` until `deadline`, or until the call should be repeated at another leader than `peer`.
@@ -231,41 +237,38 @@ impl Unary {
         timeout: Duration,
         method: Option<Method>,
     ) -> Result<(A, bool), Error> {
-        // A check that a frame decides does not need this large future.
-        let result = Box::pin(self.exchange(idempotency, timeout, method)).await?;
-        self.replayed.store(result.replayed, Ordering::Relaxed);
-        self.connections.has_request_ids.fetch_or(result.request_ids, Ordering::Relaxed);
+        let result = self.exchange(idempotency, timeout, method).await?;
         Ok((A::decode(result.response).map_err(|problem| malformed(&problem.to_string()))?, result.replayed))
     }
 
-    async fn exchange(
+    /// The box keeps this large future out of the checks that a frame decides, and out of other crates.
+    #[inline(never)]
+    fn exchange(
         &self,
         idempotency: Idempotency,
         timeout: Duration,
         method: Option<Method>,
-    ) -> Result<v1::BatchedResult, Error> {
-        // A call can fail without waiting, and a loop that repeats it must still let other tasks run.
-        consume_budget().await;
-        let failover = Failover::new(idempotency, timeout);
-        let late = |_| Error::new(ErrorKind::Deadline, "the token could not be read in time; nothing was changed");
-        let authorization = timeout_at(failover.deadline, self.authorization()).await.map_err(late)??;
-        let attempt_timeout = match idempotency {
-            Idempotency::NonIdempotent => self.deadline,
-            // A node that hangs must leave time for the others.
-            _ => (self.deadline / 2).max(caps::LIMITS_ATTEMPT_TIMEOUT_MIN),
-        };
-        let route = self.dispatcher.as_deref().map(|dispatcher| Route::new(dispatcher, method.as_ref()));
-        let failures = Failures { failover, errors: BTreeMap::new(), transient: None, is_unsupported: false };
-        fail_over(&mut PooledAttempts {
-            unary: self,
-            route,
-            method,
-            authorization,
-            attempt_timeout,
-            round: None,
-            failures,
+    ) -> BoxFuture<'_, Result<v1::BatchedResult, Error>> {
+        Box::pin(async move {
+            // A call can fail without waiting, and a loop that repeats it must still let other tasks run.
+            consume_budget().await;
+            let failover = Failover::new(idempotency, timeout);
+            let late = |_| Error::new(ErrorKind::Deadline, "the token could not be read in time; nothing was changed");
+            let authorization = timeout_at(failover.deadline, self.authorization()).await.map_err(late)??;
+            let attempt_timeout = match idempotency {
+                Idempotency::NonIdempotent => self.deadline,
+                // A node that hangs must leave time for the others.
+                _ => (self.deadline / 2).max(caps::LIMITS_ATTEMPT_TIMEOUT_MIN),
+            };
+            let route = self.dispatcher.as_deref().map(|dispatcher| Route::new(dispatcher, method.as_ref()));
+            let failures = Failures { failover, errors: BTreeMap::new(), transient: None, is_unsupported: false };
+            let mut attempts =
+                PooledAttempts { unary: self, route, method, authorization, attempt_timeout, round: None, failures };
+            let result = fail_over(&mut attempts).await?;
+            self.replayed.store(result.replayed, Ordering::Relaxed);
+            self.connections.has_request_ids.fetch_or(result.request_ids, Ordering::Relaxed);
+            Ok(result)
         })
-        .await
     }
 
     /// Returns the value of the `authorization` header, if the call needs one.
@@ -299,32 +302,31 @@ fn request_id(method: &mut Method) -> Option<&mut v1::RequestId> {
     }
 }
 
-/// Sends a call outside any batch. Returns its response in the form that a batch would.
-async fn send_alone(channel: Channel, request: Request<Option<Method>>) -> Answer {
-    fn result(response: Response<impl Message>) -> v1::BatchedResult {
-        v1::BatchedResult {
-            replayed: response.metadata().contains_key(trailers::REPLAYED),
-            request_ids: response.metadata().contains_key(trailers::REQUEST_IDS),
-            response: response.get_ref().encode_to_vec().into(),
-            ..Default::default()
-        }
-    }
-    let (metadata, extensions, method) = request.into_parts();
-    let head = Request::from_parts(metadata, extensions, ());
-    let (mut limits, mut requests) = (LimitsClient::new(channel.clone()), RequestsClient::new(channel));
+/// Encodes a call that goes outside any batch.
+fn encode(method: Option<&Method>) -> Encoded {
     match method {
-        Some(Method::Check(call)) => limits.check(head.map(|()| call)).await.map(result),
-        Some(Method::Reserve(call)) => limits.reserve(head.map(|()| call)).await.map(result),
-        Some(Method::Refund(call)) => limits.refund(head.map(|()| call)).await.map(result),
-        Some(Method::Settle(call)) => limits.settle(head.map(|()| call)).await.map(result),
-        Some(Method::Adjust(call)) => limits.adjust(head.map(|()| call)).await.map(result),
-        Some(Method::Renew(call)) => limits.renew(head.map(|()| call)).await.map(result),
-        Some(Method::Release(call)) => limits.release(head.map(|()| call)).await.map(result),
-        Some(Method::CheckWithId(call)) => requests.check(head.map(|()| call)).await.map(result),
-        Some(Method::ReserveWithId(call)) => requests.reserve(head.map(|()| call)).await.map(result),
-        Some(Method::AdjustWithId(call)) => requests.adjust(head.map(|()| call)).await.map(result),
-        Some(Method::Block(call)) => requests.block(head.map(|()| call)).await.map(result),
-        Some(Method::RefundCheck(call)) => requests.refund_check(head.map(|()| call)).await.map(result),
-        None => limits.authenticate(head.map(|()| v1::AuthenticateRequest {})).await.map(result),
+        Some(Method::Check(call)) => rpc::encode(limits::CHECK, call),
+        Some(Method::Reserve(call)) => rpc::encode(limits::RESERVE, call),
+        Some(Method::Refund(call)) => rpc::encode(limits::REFUND, call),
+        Some(Method::Settle(call)) => rpc::encode(limits::SETTLE, call),
+        Some(Method::Adjust(call)) => rpc::encode(limits::ADJUST, call),
+        Some(Method::Renew(call)) => rpc::encode(limits::RENEW, call),
+        Some(Method::Release(call)) => rpc::encode(limits::RELEASE, call),
+        Some(Method::CheckWithId(call)) => rpc::encode(requests::CHECK, call),
+        Some(Method::ReserveWithId(call)) => rpc::encode(requests::RESERVE, call),
+        Some(Method::AdjustWithId(call)) => rpc::encode(requests::ADJUST, call),
+        Some(Method::Block(call)) => rpc::encode(requests::BLOCK, call),
+        Some(Method::RefundCheck(call)) => rpc::encode(requests::REFUND_CHECK, call),
+        None => rpc::encode(limits::AUTHENTICATE, &v1::AuthenticateRequest {}),
+    }
+}
+
+/// Returns `response` in the form that a batch would.
+fn batched(response: Response<Bytes>) -> v1::BatchedResult {
+    v1::BatchedResult {
+        replayed: response.metadata().contains_key(trailers::REPLAYED),
+        request_ids: response.metadata().contains_key(trailers::REQUEST_IDS),
+        response: response.into_inner(),
+        ..Default::default()
     }
 }

@@ -87,15 +87,18 @@ impl Charge<'_> {
         if is_new && limits > 1 { dispatcher.as_ref() } else { None }
     }
 
+    fn caller_deadline(&self) -> Instant {
+        self.unary.abandoned_at.unwrap_or(self.deadline)
+    }
+
     /// Returns the denial of a call with these `limits`, if a precheck gets one.
     pub(super) async fn try_precheck(&self, limits: &[v1::CallerLimit], max_delay_us: Option<u64>) -> Option<Decision> {
         let dispatcher = self.prechecker(limits.len())?;
-        let call = v1::LimitsCheckRequest { limits: limits.to_vec(), max_delay_us, ..Default::default() };
-        let spec = to_spec(&call);
-        if !dispatcher.is_likely_denied(&spec, self.started) || !dispatcher.is_multi_shard(&spec) {
+        let deadline = self.caller_deadline();
+        if !dispatcher.should_precheck(limits.iter().map(|it| (&*it.policy, &*it.key)), self.started, deadline) {
             return None;
         }
-        let denial = Box::pin(dispatcher.precheck(&spec, self.deadline)).await?;
+        let denial = Box::pin(dispatcher.precheck(&to_spec(limits, max_delay_us), deadline)).await?;
         self.unary.replayed.store(false, Ordering::Relaxed);
         self.remember_denials(&denial);
         Some(denial)
@@ -104,7 +107,7 @@ impl Charge<'_> {
     /// Remembers the keys that deny in the call's `decision`, for later prechecks.
     pub(super) fn remember_denials(&self, decision: &Decision) {
         if let Some(dispatcher) = self.prechecker(decision.limits.len()) {
-            dispatcher.remember_denied_keys(decision, self.started);
+            dispatcher.remember_denied_keys(decision, self.started, self.caller_deadline());
         }
     }
 
@@ -116,7 +119,9 @@ impl Charge<'_> {
             return None;
         }
         let dispatcher = self.unary.dispatcher.as_ref()?;
-        let spec = CheckSpec { always_waits: self.unary.waits_for_frame, ..to_spec(call) };
+        // Only the frame's session can tell a late grant from that of an earlier call, so it gets the whole deadline.
+        let always_waits = self.unary.abandoned_at.is_some();
+        let spec = CheckSpec { always_waits, ..to_spec(&call.limits, call.max_delay_us) };
         let mut deadline = self.deadline;
         if !spec.always_waits {
             // The endpoints may be reachable where the leader is not, so they keep half of a long deadline.

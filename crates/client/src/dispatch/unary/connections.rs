@@ -4,21 +4,48 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::future::BoxFuture;
+use prost::bytes::Bytes;
 use quorate_proto::v1::topology_client::TopologyClient;
 use quorate_proto::v1::{self, batched_call::Method};
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
 use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
 
 use super::batch::{Batcher, Destination, request};
 use crate::dispatch::background::BackgroundCount;
+use crate::error::Error;
 use crate::transport::grpc::MESSAGE_BYTES;
 use crate::transport::pool::Pool;
+use crate::transport::wire::WireError;
 use crate::{caps, task};
 
 /// Answers unary calls within the process.
 pub(crate) trait FakeNodes: Send + Sync {
+    /// Serves one attempt of a call that a batch could carry.
     fn call(&self, method: Method) -> BoxFuture<'_, Result<v1::BatchedResult, Status>>;
+
+    /// Serves one attempt of any other call.
+    fn exchange(&self, path: &'static str, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, Status>>;
+
+    /// Fails if no node accepts connections at `address`.
+    fn dial(&self, address: &str) -> Result<(), WireError>;
+
+    /// Returns the result of an admin call that needs neither attempts nor a runtime.
+    fn answer_at_once(&self, path: &str, request: &Bytes) -> Option<Result<Bytes, Error>>;
+}
+
+/// The fake cluster that answers unary calls, if any.
+#[derive(Clone, Default)]
+pub(crate) struct Fake(pub(crate) Option<Arc<dyn FakeNodes>>);
+
+// A panic leaves it usable, because it ignores the poisoning of its lock.
+impl std::panic::UnwindSafe for Fake {}
+impl std::panic::RefUnwindSafe for Fake {}
+
+impl std::fmt::Debug for Fake {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.is_some().fmt(f)
+    }
 }
 
 pub(crate) struct Connections {

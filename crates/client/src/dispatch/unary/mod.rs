@@ -15,12 +15,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_core::Amounts;
 use quorate_proto::v1::{self, batched_call::Method};
+use tokio::time::Instant;
 
 pub(crate) use self::call::Caller;
 use self::charge::Identity;
-pub(crate) use self::connections::{Connections, FakeNodes};
+pub(crate) use self::connections::{Connections, Fake, FakeNodes};
 pub(super) use self::route::KnownHandles;
 use super::Dispatcher;
 use crate::caps;
@@ -48,9 +50,8 @@ pub(crate) struct Unary {
     /// Whether the latest answer was replayed.
     pub(crate) replayed: Arc<AtomicBool>,
     pub(crate) generates_keys: bool,
-    /// Whether a frame gets the whole deadline, even in an outage. Only its session can tell a resend of this call from a
-    /// repeat of an earlier one.
-    pub(super) waits_for_frame: bool,
+    /// The time at which the caller stops waiting, if the call then goes on so that a late grant can be refunded.
+    pub(super) abandoned_at: Option<Instant>,
     pub(crate) deadline: Duration,
 }
 
@@ -75,7 +76,7 @@ impl Unary {
             keeps_denials: None,
             replayed: Arc::default(),
             generates_keys: true,
-            waits_for_frame: false,
+            abandoned_at: None,
             deadline: caps::LIMITS_TIMEOUT,
         }
     }
@@ -121,26 +122,34 @@ impl Unary {
         Ok(Checked { decision: checked.decision.stored_as(stored), ..checked })
     }
 
-    pub(crate) async fn reserve(&self, limits: Vec<v1::CallerLimit>, ttl: Option<Duration>) -> Result<Reserved, Error> {
-        let call = v1::ReserveRequest { limits, ttl_us: ttl.map(micros), ..Default::default() };
-        let method = |identity: Identity| {
-            let (request, idempotency_key) = identity.into_wire();
-            let call = v1::ReserveRequest { idempotency_key, ..call.clone() };
-            match needs_requests(request.as_ref(), &call.limits) {
-                true => Method::ReserveWithId(v1::ReserveWithId { request, call: Some(call) }),
-                false => Method::Reserve(call),
+    /// The box keeps this future out of checks, and out of other crates.
+    #[inline(never)]
+    pub(crate) fn reserve(
+        &self,
+        limits: Vec<v1::CallerLimit>,
+        ttl: Option<Duration>,
+    ) -> BoxFuture<'_, Result<Reserved, Error>> {
+        Box::pin(async move {
+            let call = v1::ReserveRequest { limits, ttl_us: ttl.map(micros), ..Default::default() };
+            let method = |identity: Identity| {
+                let (request, idempotency_key) = identity.into_wire();
+                let call = v1::ReserveRequest { idempotency_key, ..call.clone() };
+                match needs_requests(request.as_ref(), &call.limits) {
+                    true => Method::ReserveWithId(v1::ReserveWithId { request, call: Some(call) }),
+                    false => Method::Reserve(call),
+                }
+            };
+            let mut charge = self.charge()?;
+            if let Some(decision) = charge.try_precheck(&call.limits, None).await {
+                return Ok(Reserved { decision, handle: None });
             }
-        };
-        let mut charge = self.charge()?;
-        if let Some(decision) = charge.try_precheck(&call.limits, None).await {
-            return Ok(Reserved { decision, handle: None });
-        }
-        let (response, replayed) = charge.send::<v1::ReserveResponse>(method).await?;
-        let handle = self.handle(response.handle, &call.limits);
-        let stored = handle.clone().map_or(StoredCharge::Unrefundable, StoredCharge::Handle);
-        let decision = self.decision(response.decision, replayed, response.ended)?;
-        charge.remember_denials(&decision);
-        Ok(Reserved { decision: decision.stored_as(stored), handle })
+            let (response, replayed) = charge.send::<v1::ReserveResponse>(method).await?;
+            let handle = self.handle(response.handle, &call.limits);
+            let stored = handle.clone().map_or(StoredCharge::Unrefundable, StoredCharge::Handle);
+            let decision = self.decision(response.decision, replayed, response.ended)?;
+            charge.remember_denials(&decision);
+            Ok(Reserved { decision: decision.stored_as(stored), handle })
+        })
     }
 
     pub(crate) async fn adjust(&self, limit: Limit<'_>, units: i64) -> Result<Adjusted, Error> {
@@ -283,13 +292,11 @@ pub(crate) fn to_wire(mut spec: CheckSpec<'_>) -> Result<v1::LimitsCheckRequest,
     })
 }
 
-/// Reverses [`to_wire`].
-fn to_spec(call: &v1::LimitsCheckRequest) -> CheckSpec<'_> {
-    let limits = call
-        .limits
-        .iter()
-        .map(|one| limit(&one.policy, &one.key).cost(one.cost.unwrap_or(1)).with_options(one.options()));
-    CheckSpec { peek: call.peek, max_delay: call.max_delay_us.map(Duration::from_micros), ..limits.collect() }
+/// Reverses [`to_wire`], for a call that is no peek.
+fn to_spec(limits: &[v1::CallerLimit], max_delay_us: Option<u64>) -> CheckSpec<'_> {
+    let limits =
+        limits.iter().map(|one| limit(&one.policy, &one.key).cost(one.cost.unwrap_or(1)).with_options(one.options()));
+    CheckSpec { max_delay: max_delay_us.map(Duration::from_micros), ..limits.collect() }
 }
 
 /// Returns whether a call must go to the service `Requests`, which the nodes that would ignore its members lack.
