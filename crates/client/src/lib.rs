@@ -28,13 +28,15 @@
 //! | run many independent checks | [`Client::check_many`] |
 //! | read a limit without charging it | [`Client::peek`] |
 //! | wait until a limit allows the request | [`Client::acquire`] |
-//! | charge an estimate and correct it later | [`Client::reserve`] |
+//! | charge an estimate and correct it later | [`Client::reserve`], then [`Reservation::settle`] |
 //! | hold a place under a concurrency limit | [`Client::permit`] |
 //! | record usage afterwards, or give it back | [`Client::adjust`] |
 //! | undo a charge | [`Client::refund`] |
 //! | clear a key's usage | [`Client::reset`] |
-//! | repeat or correct a call from another process | [`limits`] |
-//! | manage policies, overrides, nodes and shards | [`admin`] |
+//! | deny a key for a while | [`Client::block`] |
+//! | repeat a call without charging twice | [`Check::request_id`] |
+//! | settle a reservation in another process | [`Reserve::with_handle`], then [`Client::settle`] |
+//! | manage policies, plans, overrides and nodes | [`admin::Admin`] |
 //!
 //! # What the client does for you
 //!
@@ -156,7 +158,7 @@ pub mod address;
 pub mod admin;
 mod backoff;
 mod builder;
-mod calls;
+pub mod calls;
 mod caps;
 mod client;
 mod compat;
@@ -180,15 +182,8 @@ mod transport;
 mod types;
 
 pub use builder::ClientBuilder;
-pub use calls::acquire::Acquire;
-pub use calls::adjust::Adjust;
-pub use calls::block::Block;
-pub use calls::check::Check;
-pub use calls::check_many::CheckMany;
-pub use calls::operations::{Refund, Reset, ResetOutcome};
-pub use calls::permit::{Permit, Release, Renew, TakePermit};
-pub use calls::reservation::{Reservation, Reserve};
-pub use calls::settle::Settle;
+pub use calls::permit::Permit;
+pub use calls::reservation::Reservation;
 pub use client::Client;
 #[allow(deprecated)]
 pub use compat::*;
@@ -196,27 +191,52 @@ pub use error::{Error, ErrorKind};
 #[doc(hidden)]
 pub use local::denied_keys::DeniedKeys;
 pub use local::fallback::Fallback;
-pub use local::in_flight::{InFlightGuard, InFlightLimit};
 pub use quorate_core::policy::file as policy_file;
-pub use quorate_core::{
-    AlgorithmDef, Calendar, Cost, Epoch, FieldProblem, Index, Micros, Mode, NodeId, OnFull, OnUnavailable, Override,
-    Period, PolicyDef, PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Portion, Position, Rate, Receipt,
-    SettingValue, ShardId, Stamp, Term, UnitsError,
-};
-pub use quorate_core::{
-    Amounts, Anchor, Assignment, ChangeTime, DenialReason, Floor, PlanChange, PlanLimit, ScheduledChange, Subscription,
-};
-pub use quorate_core::{InvalidRevision, NextPlan, PlanSync, Revision};
-pub use quorate_tls::{Error as TlsError, Role, Tls};
-pub use transport::token::Token;
 #[doc(hidden)]
 pub use transport::wire;
-pub use types::charge::Charge;
-pub use types::check_spec::{CheckSpec, Limit, limit};
-pub use types::decision::{DecidedBy, Decision, LimitDecision};
-pub use types::request::{EndCause, Ended, RequestId};
-pub use types::results::{Adjusted, Settled};
-pub use types::topology::{NodeInfo, ShardInfo, Topology};
+pub use types::check_spec::{Limit, limit};
+pub use types::decision::Decision;
+pub use types::request::RequestId;
+
+// The released paths. Each glob takes one line on the front page, and unlike a hidden item stays in the checked API.
+#[doc(no_inline)]
+pub use self::{calls::*, cluster::*, plans::*, policy::*, results::*};
+
+/// The credentials for a cluster, and its nodes and shards as [`Client::topology`] reports them.
+pub mod cluster {
+    pub use quorate_core::{Epoch, NodeId, ShardId};
+    pub use quorate_tls::{Error as TlsError, Role, Tls};
+
+    pub use crate::transport::token::Token;
+    pub use crate::types::topology::{NodeInfo, ShardInfo, Topology};
+}
+
+/// The plan, subscription and overrides of a key, which [`Admin`](admin::Admin) reads and changes.
+pub mod plans {
+    pub use quorate_core::{
+        Anchor, Assignment, ChangeTime, InvalidRevision, NextPlan, Override, PlanChange, PlanSync, Revision,
+        ScheduledChange, Subscription,
+    };
+}
+
+/// The definitions of policies: [`PolicyDef`], its settings and their units.
+pub mod policy {
+    pub use quorate_core::{
+        AlgorithmDef, Calendar, Cost, FieldProblem, Micros, Mode, OnFull, OnUnavailable, Period, PlanLimit, PolicyDef,
+        PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Portion, Rate, SettingValue, UnitsError,
+    };
+}
+
+/// The details of a [`Decision`], and the results of the calls that correct one.
+pub mod results {
+    pub use quorate_core::{DenialReason, Index, Position, Receipt, Stamp, Term};
+
+    pub use crate::calls::operations::ResetOutcome;
+    pub use crate::types::charge::Charge;
+    pub use crate::types::decision::{DecidedBy, LimitDecision};
+    pub use crate::types::request::{EndCause, Ended};
+    pub use crate::types::results::{Adjusted, Settled};
+}
 
 /// Compiles the examples in the README as doctests.
 #[cfg(doctest)]
