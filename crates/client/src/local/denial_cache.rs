@@ -16,11 +16,11 @@
 //! the reported time has waited long enough.
 //!
 //! Invariants: the cache is direct-mapped, so memory is bounded and nothing is searched or swept; a hit compares the
-//! whole check, not just its hash; no caller waits for a lock.
+//! whole check, not just its hash; no lookup waits for a lock.
 
 use std::hash::{BuildHasher as _, Hash as _, Hasher as _};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -52,7 +52,8 @@ pub(crate) struct DenialCache {
 struct Slot {
     /// The hash of the denied check. It is only a filter that lets most other checks skip loading `denial`.
     hash: AtomicU64,
-    denial: ArcSwapOption<CachedDenial>,
+    /// Created at the first use, because dropping an `ArcSwap` visits the state of every thread.
+    denial: OnceLock<ArcSwapOption<CachedDenial>>,
 }
 
 /// A denial as it was received. Lookups compare against the keys in its limits, and its wait times count from
@@ -107,7 +108,8 @@ impl DenialCache {
         if slot.hash.load(Ordering::Acquire) != miss.hash {
             return Err(miss);
         }
-        let denial = slot.denial.load();
+        let Some(denial) = slot.denial.get() else { return Err(miss) };
+        let denial = denial.load();
         match denial.as_ref() {
             Some(denial) if denial.matches(spec, policy_version, &miss) => Ok(denial.to_decision(spec, now)),
             _ => Err(miss),
@@ -143,7 +145,7 @@ impl DenialCache {
             until,
         };
         let slot = self.slot(miss.hash);
-        slot.denial.store(Some(Arc::new(denial)));
+        slot.denial.get_or_init(ArcSwapOption::empty).store(Some(Arc::new(denial)));
         slot.hash.store(miss.hash, Ordering::Release);
     }
 

@@ -44,14 +44,25 @@ struct Tally {
 type Records = Arc<Mutex<(Vec<ChargeBounds>, Tally)>>;
 
 #[test]
-fn nothing_is_charged_twice_and_decisions_match_the_log() {
+fn nothing_is_charged_twice_and_decisions_match_the_log_for_even_seeds() {
+    run_seeds(0);
+}
+
+#[test]
+fn nothing_is_charged_twice_and_decisions_match_the_log_for_odd_seeds() {
+    run_seeds(1);
+}
+
+/// Runs half of the seeds, so that two threads can share the crate's longest test.
+fn run_seeds(parity: u64) {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let seeds = match number("SEED") {
         Some(seed) => seed..seed + 1,
         None => 0..number("SEEDS").unwrap_or(60),
     };
+    let seeds: Vec<_> = seeds.filter(|seed| seed % 2 == parity).collect();
     let mut all = Tally::default();
-    for seed in seeds.clone() {
+    for &seed in &seeds {
         println!("repeat with SEED={seed}");
         let (tally, _) = run(seed);
         println!("{tally:?}");
@@ -63,8 +74,8 @@ fn nothing_is_charged_twice_and_decisions_match_the_log() {
         all.refunded += tally.refunded;
     }
     println!("{all:?}");
-    if seeds.end - seeds.start >= 20 {
-        let calls = CALLERS * CALLS * (seeds.end - seeds.start);
+    if seeds.len() >= 20 {
+        let calls = CALLERS * CALLS * seeds.len() as u64;
         assert!(all.granted > calls / 3 && all.denied > calls / 20, "{all:?}");
         assert!(all.unsure > 20 && all.failed > 20 && all.dropped > 20 && all.refunded > 20, "{all:?}");
     }

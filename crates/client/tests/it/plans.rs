@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_client::admin::NewOverride;
 use quorate_client::testing::FakeCluster;
 use quorate_client::{Client, DecidedBy, ErrorKind, limit};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, advance, sleep};
 
 use crate::fake::{Fake, FrameOutcome};
 
@@ -182,6 +182,6 @@ async fn local_share_keeps_denying_keys_that_were_seen_blocked_or_banned() {
     let allowed = async |policy, key| client.check(policy, key).await.unwrap().allowed;
     assert!(!allowed("plan", "banned").await && !allowed("login", "kim").await);
     assert!(allowed("plan", "other").await && allowed("login", "forgiven").await);
-    sleep(BLOCK).await;
+    advance(BLOCK).await;
     assert!(allowed("login", "kim").await);
 }

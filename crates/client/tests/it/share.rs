@@ -12,7 +12,7 @@ use quorate_client::{AlgorithmDef, Client, DecidedBy, Micros, OnUnavailable, Pol
 use quorate_law::{Limiter, Rule, Time};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
-use tokio::time::sleep;
+use tokio::time::{advance, sleep};
 
 use crate::fake::{self, Fake, check_one};
 
@@ -224,7 +224,8 @@ async fn history(seed: u64, tally: &mut Tally) {
             model.refund(&charge);
         }
         let wait = [0, 0, 50, 300, 2_000, 20_000][random.random_range(0..6)];
-        sleep(Duration::from_millis(random.random_range(0..=wait))).await;
+        // A sleep would run every probe and redial in that time.
+        advance(Duration::from_millis(random.random_range(0..=wait))).await;
     }
 }
 
@@ -269,7 +270,7 @@ async fn temporarily_smaller_bucket_keeps_its_usage() {
             {
                 granted.pop();
             }
-            sleep(Duration::from_micros(random.random_range(0..period as u64 * capacity / 8))).await;
+            advance(Duration::from_micros(random.random_range(0..period as u64 * capacity / 8))).await;
         }
         assert!(granted.len() > 5, "seed {seed}");
     }
