@@ -39,7 +39,7 @@ pub const RECENT_DENIALS_PER_KEY: usize = 5;
 /// Maximum number of denials that a node logs per [`HOT_KEY_SLICE`], each of a different policy.
 pub const DENIAL_LOG_LINES: usize = 8;
 /// Maximum number of overrides, assignments or keys with usage in one request or page.
-pub const OVERRIDES_PER_CALL: usize = 1_000;
+pub const OVERRIDES_PER_CALL: usize = quorate_proto::convert::keys::KEYS_PER_CALL;
 /// Maximum number of keys that a leader lists in one step. It decides no checks meanwhile.
 pub(crate) const LISTING_STEP_KEYS: usize = 100;
 /// Pause between two steps of a listing within a shard, which leaves most of the CPU time to checks.

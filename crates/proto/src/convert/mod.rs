@@ -16,6 +16,8 @@ mod credits;
 mod erase;
 mod frame;
 mod key_report;
+#[doc(hidden)]
+pub mod keys;
 mod kinds;
 mod limit_options;
 #[cfg(test)]

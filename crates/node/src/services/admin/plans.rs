@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::PolicyDef;
+use quorate_proto::convert::keys::check_plan_removal;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -32,17 +33,7 @@ impl<C: Cluster> Admin<C> {
             return Ok(());
         }
         let keys = self.keys.as_ref().ok_or_else(|| Status::unavailable("this node cannot count the keys of plans"))?;
-        let sizes = keys.forwarder.own_call(Arc::clone(&state), Instant::now() + timeout / 2).plan_sizes().await?;
-        match sizes.iter().find(|(plan, _)| removed.contains(plan.as_str())) {
-            None => Ok(()),
-            Some((plan, (0, keys))) => Err(Status::invalid_argument(format!(
-                "the change would remove plan {plan:?}, which keys are scheduled to get ({keys}); nothing was changed: keep \
-                 the plan, or first unschedule them (`quorate plan members {plan}` lists them)"
-            ))),
-            Some((plan, (keys, _))) => Err(Status::invalid_argument(format!(
-                "the change would remove plan {plan:?}, which still has keys ({keys}); nothing was changed: keep the plan, \
-                 or first assign its keys to another (`quorate plan members {plan}` lists them)"
-            ))),
-        }
+        let plans = keys.forwarder.own_call(Arc::clone(&state), Instant::now() + timeout / 2).plans().await?;
+        plans.iter().filter(|plan| removed.contains(plan.name.as_str())).try_for_each(check_plan_removal)
     }
 }

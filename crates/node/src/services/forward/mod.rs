@@ -11,10 +11,8 @@
 //! A request is addressed to a ring hash, not to a shard, so that it follows a split.
 
 pub(super) mod errors;
+mod leader;
 mod local;
-mod local_credits;
-mod local_erase;
-mod local_plans;
 mod relay;
 mod remainder;
 mod resend;
@@ -22,6 +20,7 @@ mod route;
 mod send;
 mod time;
 
+use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -29,15 +28,17 @@ use std::sync::atomic::AtomicU64;
 use futures::FutureExt as _;
 use prost::Message;
 use quorate_client::{DeniedKeys, task};
-use quorate_core::{Cost, PolicyDef, ShardId, ShardVersion, Stamp};
+use quorate_core::{PolicyDef, ShardId, ShardVersion, Stamp};
+use quorate_proto::convert::keys;
 use quorate_proto::{trailers, v1};
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Extensions, Request, Response, Status};
 
+pub(super) use self::leader::{Served, ShardLeader};
 pub(super) use self::relay::{Relay, Relayed};
 pub(super) use self::remainder::{Remainders, SplitWatch};
-pub(super) use self::resend::Attempt;
+pub(super) use self::resend::{Attempt, Changed};
 pub(super) use self::route::Repeat;
 pub(super) use self::send::{Denials, Executed, Outgoing, RetrySafety, UNCONFIRMED};
 use super::admin::{Cluster, audit, catch_up};
@@ -62,11 +63,12 @@ pub(super) struct Forwarder {
 
 /// One call of `Keys`, `Limits` or `Plans`, on the node that received it.
 #[derive(Clone)]
-pub(super) struct Call {
+pub(super) struct ServiceCall {
     forwarder: Arc<Forwarder>,
     pub(super) state: Arc<ControlState>,
     pub(super) access: Access,
     pub(super) deadline: Instant,
+    pub(super) attempt: Attempt,
     /// The call's part of its caller's memory budget, which the last clone releases.
     _allotment: Option<Arc<Allotment>>,
 }
@@ -84,12 +86,18 @@ impl Forwarder {
     }
 
     /// Starts a call of the node's own, which has every right.
-    pub(super) fn own_call(self: &Arc<Self>, state: Arc<ControlState>, deadline: Instant) -> Call {
-        Call { forwarder: Arc::clone(self), state, access: Access::default(), deadline, _allotment: None }
+    pub(super) fn own_call(self: &Arc<Self>, state: Arc<ControlState>, deadline: Instant) -> ServiceCall {
+        let (access, attempt) = Default::default();
+        ServiceCall { forwarder: Arc::clone(self), state, access, deadline, attempt, _allotment: None }
     }
 
     /// Starts a call whose request has `bytes` bytes, unless it is for another cluster or over its caller's budget.
-    fn admit(self: &Arc<Self>, metadata: &MetadataMap, extensions: &Extensions, bytes: usize) -> Result<Call, Status> {
+    fn admit(
+        self: &Arc<Self>,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+        bytes: usize,
+    ) -> Result<ServiceCall, Status> {
         let state = match (self.cluster.state(), self.cluster.me()) {
             (Some(state), _) => state,
             (None, None) => return Err(Status::failed_precondition(NO_CLUSTER)),
@@ -102,8 +110,8 @@ impl Forwarder {
             let problem = "too many calls from your address are in progress; nothing was changed: retry with backoff";
             return Err(Status::resource_exhausted(problem));
         }
-        let access = Access::of(extensions);
-        Ok(Call { forwarder: Arc::clone(self), state, access, deadline, _allotment: allotment.map(Arc::new) })
+        let (forwarder, access, attempt) = (Arc::clone(self), Access::of(extensions), Attempt::default());
+        Ok(ServiceCall { forwarder, state, access, deadline, attempt, _allotment: allotment.map(Arc::new) })
     }
 
     /// Runs `handler` to its end, even if the caller goes away. Until then the request counts against the caller's
@@ -111,7 +119,7 @@ impl Forwarder {
     pub(super) async fn handle<Q: Message, A: Send + 'static, F>(
         self: &Arc<Self>,
         request: Request<Q>,
-        handler: impl FnOnce(Call, Q) -> F,
+        handler: impl FnOnce(ServiceCall, Q) -> F,
     ) -> Result<Response<A>, Status>
     where
         F: Future<Output = Result<A, Status>> + Send + 'static,
@@ -124,8 +132,11 @@ impl Forwarder {
             call.catch_up().boxed().await?;
         }
         drop((metadata, extensions));
-        let ended = task::spawn(handler(call, message)).await;
-        let mut response = Response::new(ended.map_err(|_| Status::unknown("the node stopped during the call"))??);
+        // tokio would compile its task harness again for each type of output.
+        let task = task::spawn(handler(call, message).map(|result| Box::new(result) as Box<dyn Any + Send>));
+        let output = task.await.map_err(|_| Status::unknown("the node stopped during the call"))?;
+        let result: Result<A, Status> = *output.downcast().expect("the task returns the handler's result");
+        let mut response = Response::new(result?);
         if let Ok(cluster) = cluster.to_string().parse() {
             response.metadata_mut().insert(quorate_proto::CLUSTER, cluster);
         }
@@ -136,7 +147,7 @@ impl Forwarder {
     }
 }
 
-impl Call {
+impl ServiceCall {
     /// Returns what `validate` makes of the control state. Before it fails, it waits briefly for a newer state: the
     /// caller may just have applied a policy or upgraded the cluster through another node.
     pub(super) async fn validated<T>(
@@ -242,19 +253,7 @@ fn no_owner() -> Status {
 
 /// Returns the policy with this name.
 pub(super) fn policy_named<'s>(state: &'s ControlState, name: &str) -> Result<&'s PolicyDef, Status> {
-    state.policy_defs().named(name).ok_or_else(|| {
-        let shown: String = name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
-        Status::not_found(format!("no policy is named {shown:?}; list the policies to see their names"))
-    })
-}
-
-/// Fails if an adjustment is too large.
-pub(super) fn check_units(units: i64) -> Result<(), Status> {
-    if units.unsigned_abs() > Cost::MAX.get() {
-        let problem = format!("cannot adjust by {units} units; the most is {} either way", Cost::MAX);
-        return Err(Status::invalid_argument(problem));
-    }
-    Ok(())
+    keys::policy_named(state.policy_defs(), name)
 }
 
 /// Fails if the cluster's version is too low for `feature`, a plural noun.

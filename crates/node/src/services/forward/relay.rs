@@ -89,16 +89,17 @@ async fn replaced(ingress: &Ingress, shard: ShardId, leader: NodeId) {
 
 impl Forwarder {
     /// Answers a frame that another node has authorized and passed on.
-    pub(super) async fn serve_relayed(&self, relayed: v1::RelayedFrame, budget: Micros) -> Vec<v1::FrameAnswer> {
+    pub(super) async fn serve_relayed(&self, relayed: v1::RelayedFrame, budget: Micros) -> v1::KeysReply {
         let frame = relayed.frame.unwrap_or_default();
         let (shard, (to, replies)) = (ShardId(frame.shard), mpsc::unbounded_channel());
         let answers = match self.ingress.submit_as(&relayed.principal, &frame, None, &to, &relayed.refused) {
             Ok(()) => self.answers(shard, replies, budget).await,
             Err(error) => Err(error),
         };
-        match answers {
+        let answers = match answers {
             Ok(answers) => pack_answers(0, shard, &answers).into_vec(),
             Err(error) => vec![v1::FrameAnswer { error: Some(error), ..Default::default() }],
-        }
+        };
+        v1::KeysReply { answers, ..Default::default() }
     }
 }

@@ -11,15 +11,12 @@ use prost::Message;
 use quorate_core::reasons::Reason;
 use quorate_core::{Answer, IdempotencyKey, Micros, RecordOptions, Retention, ShardCommand, ShardVersion};
 use quorate_proto::convert::refusal_to_wire;
-use quorate_proto::{trailers, v1};
+use quorate_proto::trailers;
 use sha2::{Digest as _, Sha256};
-use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
-use super::{Call, Forwarder};
+use super::{Forwarder, Served, ServiceCall, ShardLeader};
 use crate::sequencer::Failure;
-use crate::services::ShardHandle;
-use crate::services::ingress::upgrading;
 use crate::services::node_command::Commands;
 
 /// The time for which a change is remembered, which is several times as long as TCP retransmits.
@@ -30,37 +27,25 @@ const OWNER: &str = "(changes)";
 /// One attempt of a call that changes plans, overrides or credits, lifts a block, or erases a key.
 #[derive(Clone, Default)]
 pub(crate) struct Attempt {
-    /// Empty if the call comes from a node of an earlier release.
+    /// Empty if the call needs no records.
     pub(crate) id: Bytes,
     pub(crate) is_resend: bool,
 }
 
 /// The answer to one command of an attempt.
-pub(super) struct Changed {
-    pub(super) place: usize,
-    pub(super) answer: Answer,
+pub(crate) struct Changed {
+    pub(crate) place: usize,
+    pub(crate) answer: Answer,
     /// False if another attempt has executed the command, and this is its stored answer.
-    pub(super) is_new: bool,
-}
-
-impl Attempt {
-    fn protect(&self, command: &ShardCommand, is_stored: bool) -> ShardCommand {
-        let (policy, key) = command.keys().next().expect("a change has a key");
-        let hash = Sha256::new_with_prefix(&self.id).chain_update(policy.0.to_be_bytes());
-        let hash = hash.chain_update(key.ring.to_be_bytes()).chain_update(key.table.to_be_bytes()).finalize();
-        let record = IdempotencyKey::new(std::array::from_fn(|at| hash[at]), [0; 16], Retention::key_for(CHANGE_TTL));
-        let mut options = RecordOptions::new(OWNER);
-        options.transient = !is_stored;
-        command.clone().once(record).expect("a change can have a record").with_record_options(options)
-    }
+    pub(crate) is_new: bool,
 }
 
 impl Forwarder {
-    /// Like [`handle`](Self::handle), and gives the handler the attempt that `request` is.
+    /// Like [`handle`](Self::handle), and tells the call which attempt `request` is.
     pub(in crate::services) async fn handle_change<Q: Message, A: Send + 'static, F>(
         self: &Arc<Self>,
         request: Request<Q>,
-        handler: impl FnOnce(Call, Q, Attempt) -> F,
+        handler: impl FnOnce(ServiceCall, Q) -> F,
     ) -> Result<Response<A>, Status>
     where
         F: Future<Output = Result<A, Status>> + Send + 'static,
@@ -73,65 +58,46 @@ impl Forwarder {
                 Sha256::digest(format!("{:?} {} {number}", self.cluster.me(), self.cluster.now().0))
             }
         };
-        self.handle(request, |call, request| {
+        self.handle(request, |mut call, request| {
             let hash = Sha256::new_with_prefix(name).chain_update(Sha256::digest(call.access.name()));
             let id = Bytes::copy_from_slice(&hash.chain_update(request.encode_to_vec()).finalize());
-            handler(call, request, Attempt { id, is_resend })
+            call.attempt = Attempt { id, is_resend };
+            handler(call, request)
         })
         .await
     }
+}
 
+impl ShardLeader<'_> {
     /// Executes `command` unless another attempt has, and returns the first answer. A refusal becomes an error.
-    pub(super) async fn change_one(
-        &self,
-        handle: &ShardHandle,
-        command: ShardCommand,
-        attempt: &Attempt,
-        budget: Micros,
-    ) -> Result<Answer, v1::Error> {
-        match self.submit_one(handle, command, attempt, budget).await?.answer {
+    pub(crate) async fn change_one(&self, command: ShardCommand) -> Served<Answer> {
+        match self.submit_one(command).await?.answer {
             Answer::Refused(refusal) => Err(refusal_to_wire(&refusal)),
             answer => Ok(answer),
         }
     }
 
     /// Like [`change_once`](Self::change_once), for one command, which the shard's version must allow.
-    pub(super) async fn submit_one(
-        &self,
-        handle: &ShardHandle,
-        command: ShardCommand,
-        attempt: &Attempt,
-        budget: Micros,
-    ) -> Result<Changed, v1::Error> {
-        let shard = handle.sequencer.shard();
-        if handle.sequencer.reader().version() < command.min_version() {
-            return Err(upgrading(shard));
-        }
-        let mut changes = self.change_once(handle, vec![(0, command)], attempt, budget).await?;
-        changes.pop().ok_or_else(|| self.ingress.failure_to_wire(shard, Failure::Unknown))
+    pub(crate) async fn submit_one(&self, command: ShardCommand) -> Served<Changed> {
+        self.require_version(command.min_version())?;
+        let mut changes = self.change_once(vec![(0, command)]).await?;
+        changes.pop().ok_or_else(|| self.forwarder.ingress.failure_to_wire(self.shard(), Failure::Unknown))
     }
 
     /// Executes those of `commands` that no other attempt has executed.
-    pub(super) async fn change_once(
-        &self,
-        handle: &ShardHandle,
-        mut commands: Commands,
-        attempt: &Attempt,
-        budget: Micros,
-    ) -> Result<Vec<Changed>, v1::Error> {
-        let has_records = !attempt.id.is_empty() && handle.sequencer.reader().version() >= ShardVersion::SUBSCRIPTIONS;
-        let mut is_stored = attempt.is_resend || commands.len() == 1;
+    pub(crate) async fn change_once(&self, mut commands: Commands) -> Served<Vec<Changed>> {
+        // The nodes of earlier releases send no ID.
+        let has_records = !self.request.change_id.is_empty() && self.reader().version() >= ShardVersion::SUBSCRIPTIONS;
+        let mut is_stored = self.request.is_resend || commands.len() == 1;
         let mut changes = Vec::new();
         while let Some(&(last, _)) = commands.last() {
             let protect = |command: &ShardCommand| {
-                if has_records { attempt.protect(command, is_stored) } else { command.clone() }
+                if has_records { self.protect(command, is_stored) } else { command.clone() }
             };
             let mut group: Commands = commands.iter().map(|(place, command)| (*place, protect(command))).collect();
             // A stored answer comes with its first receipt, which a tick's tells from a new one.
             group.push((last + 1, ShardCommand::Tick));
-            let (to, replies) = mpsc::unbounded_channel();
-            self.ingress.submit_own(handle, group, budget, to);
-            let mut results = self.answers(handle.sequencer.shard(), replies, budget).await?;
+            let mut results = self.submit(group).await?;
             let mut first = results.pop().map(|tick| tick.receipt.position()).unwrap_or_default();
             first.place = first.place.saturating_sub(results.len() as u32);
             for (result, command) in results.into_iter().zip(std::mem::take(&mut commands)) {
@@ -150,5 +116,15 @@ impl Forwarder {
             is_stored = false;
         }
         Ok(changes)
+    }
+
+    fn protect(&self, command: &ShardCommand, is_stored: bool) -> ShardCommand {
+        let (policy, key) = command.keys().next().expect("a change has a key");
+        let hash = Sha256::new_with_prefix(&self.request.change_id).chain_update(policy.0.to_be_bytes());
+        let hash = hash.chain_update(key.ring.to_be_bytes()).chain_update(key.table.to_be_bytes()).finalize();
+        let record = IdempotencyKey::new(std::array::from_fn(|at| hash[at]), [0; 16], Retention::key_for(CHANGE_TTL));
+        let mut options = RecordOptions::new(OWNER);
+        options.transient = !is_stored;
+        command.clone().once(record).expect("a change can have a record").with_record_options(options)
     }
 }

@@ -11,7 +11,7 @@ use quorate_proto::v1::{self, ErrorCode, keys_call};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::Call;
+use super::ServiceCall;
 use super::errors::refusal;
 use crate::caps;
 use crate::transport::CallError;
@@ -30,7 +30,7 @@ pub(crate) struct Routed {
     pub(crate) had_lost_attempt: bool,
 }
 
-impl Call {
+impl ServiceCall {
     /// Returns the request for `call`, without a shard and a budget.
     pub(crate) fn request(&self, call: keys_call::Call) -> v1::KeysCall {
         v1::KeysCall {

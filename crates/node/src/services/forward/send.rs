@@ -7,7 +7,7 @@ use quorate_proto::v1::record_options::Class;
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
-use super::Call;
+use super::ServiceCall;
 use super::errors::{DIVIDED, charged, may_have_charged, mismatch, refusal, refused};
 use super::remainder::{first_hash, outside};
 use super::route::{Repeat, Routed};
@@ -179,7 +179,7 @@ impl Executed {
     }
 }
 
-impl Call {
+impl ServiceCall {
     /// Returns the only command of `packer`, as a frame without a shard.
     pub(crate) fn frame(&self, packer: FramePacker) -> Command {
         let (epoch, policy_version) = (self.state.epoch, self.state.policy_defs().version());

@@ -3,23 +3,21 @@
 //! Invariant: only a shard's time decides what has expired. It differs from the cluster clock for long after a step of
 //! that clock, and a node that has just started knows neither.
 
-use quorate_core::{Micros, ShardCommand, Stamp, TimeLag};
+use quorate_core::{Micros, Stamp, TimeLag};
 use quorate_proto::v1::idempotency_record::Retention;
 use quorate_proto::v1::record_options::Class;
 use quorate_proto::v1::{self, ErrorCode, keys_call};
-use tokio::sync::mpsc;
 use tonic::{Code, Status};
 
 use super::errors::mismatch;
-use super::local::read;
-use super::{Call, Forwarder, Repeat, UNCONFIRMED};
+use super::{Repeat, Served, ServiceCall, ShardLeader, UNCONFIRMED};
 use crate::auth::Action;
 use crate::caps;
 use crate::clock::lag;
-use crate::services::ingress::{ShardHandle, error};
+use crate::services::ingress::error;
 use crate::services::node_command::{range_from_wire, range_to_wire};
 
-impl Call {
+impl ServiceCall {
     /// Returns the time of the shard that owns `hash`.
     pub(crate) async fn shard_time(&self, hash: u64) -> Result<Stamp, Status> {
         match self.ask_time(hash, false).await {
@@ -69,36 +67,36 @@ impl Call {
     }
 }
 
-impl Forwarder {
-    /// Answers `request` as the leader of a shard. A jump is committed before the reply.
-    pub(super) async fn serve_time(
-        &self,
-        handle: &ShardHandle,
-        request: v1::TimeRequest,
-        budget: Micros,
-    ) -> Result<v1::KeysReply, v1::Error> {
-        let TimeLag { stamp, behind, .. } = time_of(handle)?;
+impl ShardLeader<'_> {
+    /// Returns the shard's present time.
+    pub(crate) fn time(&self) -> Served<TimeLag> {
+        let time = self.handle.sequencer.time();
+        time.ok_or_else(|| error(ErrorCode::Unavailable, "this node has just stopped leading the shard"))
+    }
+
+    /// Answers `request`. A jump is committed before the reply.
+    pub(super) async fn serve_time(&self, request: v1::TimeRequest) -> Served {
+        let TimeLag { stamp, behind, .. } = self.time()?;
         if request.advance && behind > caps::CLOCK_STEP_THRESHOLD {
-            handle.sequencer.end_lag();
-            let (to, replies) = mpsc::unbounded_channel();
-            self.ingress.submit_own(handle, vec![(0, ShardCommand::Tick)], budget, to);
-            self.answers(handle.sequencer.shard(), replies, budget).await?;
+            self.handle.sequencer.end_lag();
+            self.tick().await?;
         }
         Ok(v1::KeysReply {
             time: Some(v1::ShardTime { stamp_us: stamp.0, behind_us: behind.0.unsigned_abs() }),
-            current_range: Some(read(handle, |shard| range_to_wire(shard.arc()))?),
+            current_range: Some(self.read(|view| Ok(range_to_wire(view.shard.arc())))?),
             ..Default::default()
         })
     }
 
     /// Converts the end of the record of `command` to the shard's time, if its sender has taken it from the cluster clock.
-    pub(super) fn convert_end(&self, handle: &ShardHandle, command: &mut v1::NodeCommand) -> Result<(), v1::Error> {
+    pub(super) fn convert_end(&self, command: &mut v1::NodeCommand) -> Served<()> {
         if let Some(options) = &command.options
             && options.ends_by_cluster_clock
             && let Some(record) = &mut command.record
             && let Some(Retention::KeyUntilUs(until) | Retention::HandleUntilUs(until)) = &mut record.retention
         {
-            *until = end_in_shard_time(options.class(), Stamp(*until), self.cluster.now(), time_of(handle)?.stamp).0;
+            *until =
+                end_in_shard_time(options.class(), Stamp(*until), self.forwarder.cluster.now(), self.time()?.stamp).0;
         }
         Ok(())
     }
@@ -112,11 +110,6 @@ fn end_in_shard_time(class: Class, end: Stamp, cluster_time: Stamp, shard_time: 
         Class::Release => shard_time.saturating_add(caps::RELEASE_RECORD_TTL),
         _ => Stamp(end.0.saturating_add(shard_time.0 - cluster_time.0)),
     }
-}
-
-/// Returns the time of a shard that this node leads.
-pub(super) fn time_of(handle: &ShardHandle) -> Result<TimeLag, v1::Error> {
-    handle.sequencer.time().ok_or_else(|| error(ErrorCode::Unavailable, "this node has just stopped leading the shard"))
 }
 
 #[cfg(test)]

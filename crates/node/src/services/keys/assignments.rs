@@ -1,17 +1,19 @@
 //! Changes the plans of keys, and audits that. `Assign` and `Unassign` are forms of `Change`.
 
-use std::collections::BTreeSet;
-
-use quorate_core::{ChangeTime, PlanChange, Stamp};
-use quorate_proto::convert::plan_change_from_wire;
-use quorate_proto::v1::{self, keys_call};
+use quorate_core::reasons::Reason;
+use quorate_core::{Answer, Assign, ChangeTime, PlanChange, Shard, ShardVersion, Stamp};
+use quorate_proto::convert::keys::plan_changes;
+use quorate_proto::convert::{plan_change_from_wire, preview_to_wire, refusal_to_wire, subscription_to_wire};
+use quorate_proto::v1::{self, ErrorCode, keys_call};
 use tonic::Status;
 
-use super::batch::{Audited, Batch, Written, all_or_error, check_count};
-use super::check_key;
-use crate::auth::Action;
+use super::batch::{Audited, Batch, Written, all_or_error};
+use super::invalid;
+use crate::auth::{Action, Scope};
 use crate::control::Feature;
-use crate::services::forward::{Attempt, Call, require_feature};
+use crate::services::forward::{Changed, Served, ServiceCall, ShardLeader, require_feature};
+use crate::services::ingress::{error, upgrading};
+use crate::services::node_command::ensure_owned;
 
 fn needs_version_5(request: &v1::PlanChangeRequest) -> bool {
     request.dry_run || request.changes.iter().any(|it| it.at.is_some() || it.end_period || it.as_of_us.is_some())
@@ -49,44 +51,24 @@ impl Batch for v1::PlanChangeRequest {
     }
 }
 
-impl Call {
+impl ServiceCall {
     pub(super) async fn assign(
         self,
-        request: v1::PlanAssignRequest,
-        attempt: Attempt,
+        request: impl Into<v1::PlanChangeRequest>,
     ) -> Result<v1::PlanAssignResponse, Status> {
-        let change = |v1::Assignment { key, plan, anchor }| v1::PlanChange {
-            key,
-            plan: Some(plan),
-            anchor,
-            ..Default::default()
-        };
-        let changes = request.assignments.into_iter().map(change).collect();
-        self.change_plans(v1::PlanChangeRequest { changes, top_up: request.top_up, dry_run: false }, attempt)
-            .await
-            .map(previous)
-    }
-
-    pub(super) async fn unassign(
-        self,
-        request: v1::PlanUnassignRequest,
-        attempt: Attempt,
-    ) -> Result<v1::PlanAssignResponse, Status> {
-        let changes = request.keys.into_iter().map(|key| v1::PlanChange { key, ..Default::default() }).collect();
-        self.change_plans(v1::PlanChangeRequest { changes, ..Default::default() }, attempt).await.map(previous)
+        self.change_plans(request.into()).await.map(Into::into)
     }
 
     pub(super) async fn change_plans(
         mut self,
         request: v1::PlanChangeRequest,
-        attempt: Attempt,
     ) -> Result<v1::PlanChangeResponse, Status> {
-        let changes = decode(&request)?;
+        let changes = plan_changes(&request)?;
         self.permit_plans(request.changes.iter().filter_map(|wire| wire.plan.as_deref()).collect()).await?;
         if needs_version_5(&request) {
             self.validated(|state| require_feature(state, Feature::SUBSCRIPTIONS)).await?;
         }
-        let mut written = self.write(&request, &attempt).await?;
+        let mut written = self.write(&request).await?;
         for (wire, one) in request.changes.iter().zip(&mut written) {
             let Ok(result) = &mut one.change else { continue };
             self.hide_foreign_warnings(result);
@@ -111,26 +93,101 @@ impl Call {
     }
 }
 
-fn previous(response: v1::PlanChangeResponse) -> v1::PlanAssignResponse {
-    let change = |it: v1::PlanChangeResult| v1::AssignmentChange { previous: it.previous.and_then(|it| it.assignment) };
-    v1::PlanAssignResponse { changes: response.results.into_iter().map(change).collect() }
+impl ShardLeader<'_> {
+    /// Serves the form of earlier releases, in which an assignment without a plan is a removal.
+    pub(crate) async fn assign(&self, request: v1::PlanAssignRequest) -> Served {
+        let mut request = v1::PlanChangeRequest::from(request);
+        for change in &mut request.changes {
+            change.plan.take_if(|plan| plan.is_empty());
+        }
+        self.change_plans(&request).await
+    }
+
+    pub(crate) async fn change_plans(&self, request: &v1::PlanChangeRequest) -> Served {
+        let mut commands = Vec::new();
+        for wire in &request.changes {
+            let change = plan_change_from_wire(wire).map_err(invalid)?;
+            let command = Assign::new(&self.state.ring_secret(), &self.state.table_secret(), change);
+            commands.push(command.with_top_up(request.top_up && wire.plan.is_some()));
+        }
+        self.assign_all(commands, request.dry_run).await
+    }
+
+    /// Foresees each of `changes`, and executes those that store something.
+    pub(super) async fn assign_all(&self, changes: Vec<Assign>, is_dry_run: bool) -> Served {
+        let reader = self.reader();
+        if reader.is_upgrading() {
+            return Err(upgrading(self.shard()));
+        }
+        // A change that is skipped or only foreseen is judged at the shard's time, which must be recent.
+        self.tick().await?;
+        let policies = reader.policies();
+        let patterns = self.request.patterns.as_slice();
+        let may_leave = Scope::new(patterns).plan_filter(&policies);
+        let logged_patterns = if reader.version() >= ShardVersion::SCOPED_REMOVALS { patterns } else { &[] };
+        let (mut results, mut commands) = (Vec::new(), Vec::new());
+        for (place, command) in (0..).zip(changes) {
+            let command = command.with_patterns(logged_patterns);
+            let foreseen = self.read(|view| {
+                let preview = || preview_to_wire(view.shard, view.now, &command).map_err(|it| refusal_to_wire(&it));
+                Ok(ensure_may_change(view.shard, &command, &may_leave).and_then(|()| preview()))
+            })?;
+            if !is_dry_run && foreseen.as_ref().is_ok_and(|(_, stores)| *stores || self.request.is_resend) {
+                commands.push((place, command.clone().into()));
+            }
+            results.push((command, foreseen.map(|(result, _)| result)));
+        }
+        for Changed { place, answer, is_new } in self.change_once(commands).await? {
+            let Some((command, outcome)) = results.get_mut(place) else { continue };
+            let Ok(result) = outcome else { continue };
+            // The handler of a sync must start again even if it was an earlier attempt that was refused.
+            let is_refused_sync = command.as_sync().is_some() && matches!(answer, Answer::Refused(_));
+            let answer = (is_new || is_refused_sync).then_some(answer);
+            result.ignored = matches!(&answer, Some(Answer::Refused(it)) if it.reason() == Some(Reason::StaleChange));
+            // Another attempt, another change or the end of a period may have come between the preview and the commit.
+            // If a split has taken the key since the commit, the shard has nothing newer than the preview.
+            let hash = command.ring_hash();
+            let foreseen = if result.ignored { &result.previous } else { &result.current };
+            let committed = || {
+                self.read(|view| match view.shard.arc().contains(hash) {
+                    true => Ok(Some(subscription_to_wire(&view.shard.subscription(view.now, command)))),
+                    false => Ok(foreseen.clone()),
+                })
+            };
+            let was_scheduled = result.previous.as_ref().is_some_and(|previous| previous.scheduled.is_some());
+            match answer {
+                Some(Answer::Refused(refusal)) if !result.ignored => *outcome = Err(refusal_to_wire(&refusal)),
+                None | Some(Answer::Refused(_)) => {
+                    result.current = committed()?;
+                    result.previous.clone_from(&result.current);
+                }
+                Some(_) if command.change().has_options() || was_scheduled => result.current = committed()?,
+                Some(_) => {}
+            }
+        }
+        let assigned = results.into_iter().map(|(_, result)| outcome(result)).collect();
+        Ok(v1::KeysReply { assigned, ..Default::default() })
+    }
 }
 
-/// Checks the number of changes, their keys and their options.
-fn decode(request: &v1::PlanChangeRequest) -> Result<Vec<PlanChange>, Status> {
-    check_count(request.changes.len(), "keys")?;
-    let mut seen = BTreeSet::new();
-    let mut changes = Vec::new();
-    for wire in &request.changes {
-        check_key(&wire.key)?;
-        let invalid =
-            |problem: &str| Status::invalid_argument(format!("invalid assignment of key {:?}: {problem}", wire.key));
-        changes.push(plan_change_from_wire(wire).map_err(|problem| invalid(&problem.to_string()))?);
-        if !seen.insert(&wire.key) {
-            return Err(invalid("it appears twice in the request; keep one"));
-        }
+/// Fails unless the shard owns the key of `command`, and `may_leave` accepts its present and its scheduled plan.
+pub(super) fn ensure_may_change(shard: &Shard, command: &Assign, may_leave: impl Fn(&str) -> bool) -> Served<()> {
+    ensure_owned(shard, Some(command.ring_hash()))?;
+    if !shard.subscription(shard.stamp(), command).plans().all(may_leave) {
+        let problem = format!("permission denied: key {:?} has a plan outside your policy patterns", command.key());
+        return Err(error(ErrorCode::Forbidden, problem));
     }
-    Ok(changes)
+    Ok(())
+}
+
+fn outcome(result: Served<v1::PlanChangeResult>) -> v1::AssignmentOutcome {
+    match result {
+        Ok(result) => {
+            let previous = result.previous.as_ref().and_then(|previous| previous.assignment.clone());
+            v1::AssignmentOutcome { previous, result: Some(result), error: None }
+        }
+        Err(error) => v1::AssignmentOutcome { error: Some(error), ..Default::default() },
+    }
 }
 
 fn action_of(change: &PlanChange) -> Action {

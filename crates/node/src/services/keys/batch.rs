@@ -9,9 +9,8 @@ use tonic::Status;
 
 use crate::auth::Action;
 use crate::caps;
-use crate::services::forward::Attempt;
 use crate::services::forward::errors::{mismatch, refusal};
-use crate::services::forward::{Call, Repeat, UNCONFIRMED};
+use crate::services::forward::{Repeat, ServiceCall, UNCONFIRMED};
 
 /// A request with changes that are safe to repeat.
 pub(super) trait Batch {
@@ -46,15 +45,6 @@ pub(super) struct Audited<'a> {
     pub(super) is_confirmed: bool,
 }
 
-/// Fails unless a request has an acceptable `count` of `noun`.
-pub(super) fn check_count(count: usize, noun: &str) -> Result<(), Status> {
-    let max = caps::OVERRIDES_PER_CALL;
-    if !(1..=max).contains(&count) {
-        return Err(Status::invalid_argument(format!("the request has {count} {noun}; send 1 to {max}")));
-    }
-    Ok(())
-}
-
 /// Returns the changes, or the first failure, which says how many changes were made.
 pub(super) fn all_or_error<B: Batch>(
     written: Vec<Written<B::Change>>,
@@ -69,18 +59,14 @@ pub(super) fn all_or_error<B: Batch>(
     })
 }
 
-impl Call {
+impl ServiceCall {
     /// Sends each shard its part of `batch`, and follows splits.
-    pub(super) async fn write<B: Batch>(
-        &mut self,
-        batch: &B,
-        attempt: &Attempt,
-    ) -> Result<Vec<Written<B::Change>>, Status> {
+    pub(super) async fn write<B: Batch>(&mut self, batch: &B) -> Result<Vec<Written<B::Change>>, Status> {
         self.confirm_caller().await?;
         let mut written = vec![Written { change: Err(mismatch()), had_lost_attempt: false }; batch.keys().len()];
         let mut unsent: Vec<usize> = (0..written.len()).collect();
         loop {
-            unsent = self.send_parts(batch, attempt, unsent, &mut written).await?;
+            unsent = self.send_parts(batch, unsent, &mut written).await?;
             if unsent.is_empty() || self.await_layout(self.state.layout() + 1).await.is_err() {
                 return Ok(written);
             }
@@ -92,16 +78,10 @@ impl Call {
         &self,
         key: &str,
         call: v1::keys_call::Call,
-        attempt: Attempt,
         take: fn(v1::KeysReply) -> Option<T>,
     ) -> Result<Written<T>, Status> {
         self.confirm_caller().await?;
-        let request = v1::KeysCall {
-            patterns: self.access.scope().patterns(),
-            change_id: attempt.id,
-            is_resend: attempt.is_resend,
-            ..self.request(call)
-        };
+        let request = self.change_request(call);
         let routed = Box::pin(self.ask_leader(self.hash_of(key), request, Repeat::Allowed)).await;
         let change = routed.reply.and_then(|reply| take(reply).ok_or_else(mismatch));
         Ok(Written { change, had_lost_attempt: routed.had_lost_attempt })
@@ -111,7 +91,6 @@ impl Call {
     async fn send_parts<B: Batch>(
         &self,
         batch: &B,
-        attempt: &Attempt,
         indexes: Vec<usize>,
         written: &mut [Written<B::Change>],
     ) -> Result<Vec<usize>, Status> {
@@ -120,12 +99,8 @@ impl Call {
             by_shard.entry(self.shard_of(keys[at])?.id).or_default().push(at);
         }
         let calls = by_shard.values().map(|indexes| {
-            let request = v1::KeysCall {
-                patterns: self.access.scope().patterns(),
-                change_id: attempt.id.clone(),
-                is_resend: attempt.is_resend || indexes.iter().any(|at| written[*at].had_lost_attempt),
-                ..self.request(batch.part(indexes))
-            };
+            let mut request = self.change_request(batch.part(indexes));
+            request.is_resend |= indexes.iter().any(|at| written[*at].had_lost_attempt);
             self.ask_leader(self.hash_of(keys[indexes[0]]), request, Repeat::Allowed)
         });
         let mut moved = Vec::new();
@@ -145,9 +120,15 @@ impl Call {
         Ok(moved)
     }
 
-    pub(super) fn audit_changes<'a>(&self, action: Action, changes: impl Iterator<Item = Audited<'a>>) {
+    fn change_request(&self, call: v1::keys_call::Call) -> v1::KeysCall {
+        let (change_id, is_resend) = (self.attempt.id.clone(), self.attempt.is_resend);
+        debug_assert!(!change_id.is_empty() || matches!(call, v1::keys_call::Call::Revision(_)), "use `handle_change`");
+        v1::KeysCall { patterns: self.access.scope().patterns(), change_id, is_resend, ..self.request(call) }
+    }
+
+    pub(super) fn audit_changes<'a>(&self, action: Action, changes: impl IntoIterator<Item = Audited<'a>>) {
         let mut by_target: BTreeMap<&str, Vec<Audited<'_>>> = BTreeMap::new();
-        changes.for_each(|change| by_target.entry(change.target).or_default().push(change));
+        changes.into_iter().for_each(|change| by_target.entry(change.target).or_default().push(change));
         let note = |detail: String, is_confirmed: bool| match (is_confirmed, detail.is_empty()) {
             (true, _) => detail,
             (false, true) => UNCONFIRMED.to_owned(),

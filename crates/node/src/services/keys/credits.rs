@@ -1,41 +1,37 @@
 //! Adds, voids and lists credits, which live in the shards that own their keys.
+//!
+//! Invariant: a read follows a commit, so it has every earlier change, and lots expire by the shard's own time.
 
-use std::iter::once;
-
-use quorate_core::{CreditChange, Expiry};
+use quorate_core::{CreditChange, Expiry, PolicyDefs, PolicyId, ShardCommand};
+use quorate_proto::convert::keys::{check_key, credit_change, page_size, policy_with_credits};
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
 use super::assignments::time;
 use super::batch::Audited;
-use super::check_key;
-use super::paging::{Remaining, page_size};
+use super::invalid;
+use super::paging::Remaining;
 use crate::auth::Action;
 use crate::control::{ControlState, Feature};
 use crate::services::forward::errors::mismatch;
-use crate::services::forward::{Attempt, Call, Repeat, policy_named, require_feature};
+use crate::services::forward::{Repeat, Served, ServiceCall, ShardLeader, require_feature};
 
-impl Call {
+impl ServiceCall {
     pub(super) async fn change_credits(
         mut self,
         request: v1::CreditsChangeRequest,
-        attempt: Attempt,
     ) -> Result<v1::CreditsChangeResponse, Status> {
         let v1::CreditsChangeRequest { policy, key, .. } = &request;
         self.access.permit_policy(policy)?;
-        check_key(key)?;
-        let change = request.change().map_err(|problem| Status::invalid_argument(problem.to_string()))?;
-        if let Some(problem) = change.problem() {
-            return Err(Status::invalid_argument(problem));
-        }
+        let change = credit_change(&request)?;
         self.validated(|state| ensure_credits(state, policy)).await?;
         let call = keys_call::Call::Credit(request.clone());
-        let written = self.write_one(key, call, attempt, |reply| reply.credited).await?;
+        let written = self.write_one(key, call, |reply| reply.credited).await?;
         let result = written.change.as_ref().ok();
         if written.had_lost_attempt || result.is_some_and(|it| it.changed) {
             let action = if change.units.is_some() { Action::CreditsAdd } else { Action::CreditsVoid };
             let detail = describe(&change, result);
-            self.audit_changes(action, once(Audited { target: policy, key, detail, is_confirmed: result.is_some() }));
+            self.audit_changes(action, [Audited { target: policy, key, detail, is_confirmed: result.is_some() }]);
         }
         written.change
     }
@@ -85,14 +81,41 @@ impl Call {
     }
 }
 
+impl ShardLeader<'_> {
+    pub(crate) async fn change_credits(&self, request: &v1::CreditsChangeRequest) -> Served {
+        let policy = still_with_credits(&self.reader().policies(), &request.policy)?;
+        let change = request.change().map_err(invalid)?;
+        let answer =
+            self.change_one(ShardCommand::credit(policy, self.fingerprint(policy, &request.key), change)).await?;
+        Ok(v1::KeysReply { credited: answer.credited().map(Into::into), ..Default::default() })
+    }
+
+    pub(crate) async fn get_credits(&self, v1::NamedKey { policy, key }: &v1::NamedKey) -> Served {
+        self.tick().await?;
+        self.read_key(key, |view| {
+            let policy = still_with_credits(view.shard.policy_defs(), policy)?;
+            let credits = view.shard.key_credits(view.now, policy, view.fingerprint(policy, key), key);
+            Ok(v1::KeysReply { credits: Vec::from_iter(credits.map(v1::KeyCredits::from)), ..Default::default() })
+        })
+    }
+
+    pub(crate) async fn list_credits(&self, request: &v1::CreditsListRequest) -> Served {
+        let step = self.step(request.page_size, |view, cursor, max| {
+            let policy = still_with_credits(view.shard.policy_defs(), &request.policy)?;
+            Ok(view.balances(policy, request.below, cursor, max))
+        });
+        step.await.map(|(credits, reply)| v1::KeysReply { credits, ..reply })
+    }
+}
+
 fn ensure_credits(state: &ControlState, name: &str) -> Result<(), Status> {
     require_feature(state, Feature::CREDITS)?;
-    if !policy_named(state, name)?.credits {
-        return Err(Status::invalid_argument(format!(
-            "policy {name:?} has no credits; set credits = true and record_usage = true in a fixed_window policy"
-        )));
-    }
-    Ok(())
+    policy_with_credits(state.policy_defs(), name).map(drop)
+}
+
+fn still_with_credits(policies: &PolicyDefs, name: &str) -> Served<PolicyId> {
+    let policy = policy_with_credits(policies, name).map(|policy| policy.id);
+    policy.map_err(|_| invalid(format!("policy {name:?} has just been removed or lost `credits`")))
 }
 
 /// Describes a change for the audit log. The ID comes last, so that a long one cannot cut off the numbers.

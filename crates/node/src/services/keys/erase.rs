@@ -9,23 +9,21 @@
 //! Invariant: no audit entry or error of this call has the key's text.
 
 use futures::future::join_all;
-use quorate_core::reasons;
+use quorate_core::{Answer, Erase, Refusal, reasons};
+use quorate_proto::convert::keys::check_key;
+use quorate_proto::convert::refusal_to_wire;
 use quorate_proto::trailers;
-use quorate_proto::v1::{self, keys_call};
+use quorate_proto::v1::{self, ErrorCode, keys_call};
 use tonic::Status;
 
-use super::check_key;
-use crate::auth::Action;
-use crate::control::{ControlCommand, Feature, ShardInfo};
+use crate::auth::{Action, Scope};
+use crate::control::{ControlCommand, ControlState, Feature, ShardInfo};
 use crate::services::forward::errors::{mismatch, refused};
-use crate::services::forward::{Attempt, Call, Repeat, UNCONFIRMED, require_feature};
+use crate::services::forward::{Forwarder, Repeat, Served, ServiceCall, ShardLeader, UNCONFIRMED, require_feature};
+use crate::services::ingress::error;
 
-impl Call {
-    pub(super) async fn erase(
-        mut self,
-        request: v1::EraseRequest,
-        attempt: Attempt,
-    ) -> Result<v1::EraseResponse, Status> {
+impl ServiceCall {
+    pub(super) async fn erase(mut self, request: v1::EraseRequest) -> Result<v1::EraseResponse, Status> {
         check_key(&request.key)?;
         self.validated(|state| require_feature(state, Feature::ERASURE)).await?;
         Box::pin(self.catch_up()).await?;
@@ -36,7 +34,7 @@ impl Call {
                 .await
                 .map_err(|status| failed("cannot erase the key yet; retry shortly", &status))?;
         }
-        let mut erased = Box::pin(self.erase_in_shard(&request, attempt)).await?;
+        let mut erased = Box::pin(self.erase_in_shard(&request)).await?;
         let record = v1::ErasedKey {
             id: 0,
             hash: self.state.erasure_hash(&request.key),
@@ -54,8 +52,8 @@ impl Call {
         Ok(erased)
     }
 
-    async fn erase_in_shard(&self, request: &v1::EraseRequest, attempt: Attempt) -> Result<v1::EraseResponse, Status> {
-        let written = self.write_one(&request.key, keys_call::Call::Erase(request.clone()), attempt, Some).await?;
+    async fn erase_in_shard(&self, request: &v1::EraseRequest) -> Result<v1::EraseResponse, Status> {
+        let written = self.write_one(&request.key, keys_call::Call::Erase(request.clone()), Some).await?;
         let result = written.change.and_then(|reply| match reply.reason.as_str() {
             trailers::NEEDS_FORCE => Err(refused(trailers::NEEDS_FORCE, reasons::ERASE_NEEDS_FORCE)),
             _ => reply.erased.ok_or_else(mismatch),
@@ -110,6 +108,46 @@ impl Call {
     /// Returns the shards that descend from the first owner of `hash`, including the present one.
     fn relatives(&self, hash: u64) -> Vec<&ShardInfo> {
         self.state.shards.iter().filter(|shard| self.state.original_range(shard).contains(hash)).collect()
+    }
+}
+
+impl ShardLeader<'_> {
+    /// Erases a key within the caller's patterns, and reports what the shard had just before.
+    pub(crate) async fn erase(&self, request: &v1::EraseRequest) -> Served {
+        let command = Erase::new(&self.state.ring_secret(), &self.state.table_secret(), &request.key);
+        let command = command.with_force(request.force).with_patterns(&self.request.patterns);
+        self.tick().await?;
+        let mut erased = self.read(|view| view.shard.erasure(view.now, &command).map_err(|it| refusal_to_wire(&it)))?;
+        if !request.dry_run {
+            let changed = self.submit_one(command.into()).await?;
+            match changed.answer {
+                Answer::Refused(Refusal::Invalid(reasons::ERASE_NEEDS_FORCE)) => {
+                    return Ok(v1::KeysReply { reason: trailers::NEEDS_FORCE.to_owned(), ..Default::default() });
+                }
+                Answer::Refused(refusal) => return Err(refusal_to_wire(&refusal)),
+                _ if !changed.is_new => erased = Default::default(),
+                _ => {}
+            }
+        }
+        Ok(v1::KeysReply { erased: Some(erased.into()), ..Default::default() })
+    }
+
+    /// Fails temporarily while the shard may hold keys with the ring hash `hash`, which another shard owns.
+    pub(crate) fn ensure_swept(&self, hash: u64) -> Served {
+        if self.read(|view| Ok(view.shard.has_foreign_keys() || view.shard.arc().contains(hash)))? {
+            return Err(error(ErrorCode::Unavailable, "it is still dropping the keys that a split has moved"));
+        }
+        Ok(v1::KeysReply::default())
+    }
+}
+
+impl Forwarder {
+    /// Drops `key` from this node's hot keys and denials, under the policies that `patterns` cover.
+    pub(crate) fn forget(&self, state: &ControlState, key: &str, patterns: &[String]) -> v1::KeysReply {
+        let (scope, secret) = (Scope::new(patterns), state.table_secret());
+        let policies = state.policy_defs().iter().filter(|policy| scope.covers(&policy.name));
+        self.hot_keys(state).forget(&policies.map(|it| (it.id, secret.hash(it.id, key.as_bytes()))).collect());
+        v1::KeysReply::default()
     }
 }
 

@@ -4,16 +4,18 @@ use std::cmp::Reverse;
 
 use quorate_core::{Micros, PolicyId};
 use quorate_proto::capabilities::Capabilities;
-use quorate_proto::v1::{self, keys_call};
+use quorate_proto::convert::keys::{ShardView, check_key};
+use quorate_proto::v1::{self, ErrorCode, keys_call};
 use tonic::Status;
 
-use super::check_key;
 use crate::caps;
-use crate::hot_keys::{Counts, Summary};
+use crate::control::ControlState;
+use crate::hot_keys::{Counts, HotKeys, Summary};
 use crate::services::forward::errors::mismatch;
-use crate::services::forward::{Call, Repeat};
+use crate::services::forward::{Forwarder, Repeat, Served, ServiceCall, ShardLeader};
+use crate::services::ingress::error;
 
-impl Call {
+impl ServiceCall {
     pub(super) async fn top(mut self, mut request: v1::TopRequest) -> Result<v1::TopResponse, Status> {
         let (window, longest) = (Micros(request.window_us), caps::HOT_KEY_MAX_WINDOW);
         if !(0..=longest.0).contains(&window.0) {
@@ -103,5 +105,38 @@ impl Call {
         }
         explanation.policies.sort_by_cached_key(|report| report.policy.as_ref().map(|policy| policy.name.clone()));
         Ok(explanation)
+    }
+}
+
+impl ShardLeader<'_> {
+    pub(crate) fn explain(&self, request: &v1::ExplainRequest) -> Served {
+        let now = self.time()?.stamp;
+        self.read_key(&request.key, |view| {
+            let explanation = ShardView { now, ..view }.explain(request, &self.request.also_policies);
+            Ok(v1::KeysReply { explanation: Some(explanation), ..Default::default() })
+        })
+    }
+}
+
+impl Forwarder {
+    pub(crate) fn count_hot_keys(&self, state: &ControlState, request: &v1::TopRequest) -> Served {
+        let policy = state.policy_defs().named(&request.policy).map(|policy| policy.id);
+        if policy.is_none() && !request.policy.is_empty() {
+            return Err(error(ErrorCode::PoliciesBehind, "this node lacks the newest policies; retry shortly"));
+        }
+        let mut summary = self.hot_keys(state).summary(self.ingress.now(), Micros(request.window_us), policy);
+        summary.trim(caps::HOT_KEY_REPORT_BYTES);
+        Ok(v1::KeysReply { hot_keys: Some(summary.to_wire()), ..Default::default() })
+    }
+
+    pub(crate) fn denials(&self, state: &ControlState, key: &str) -> v1::KeysReply {
+        let denials = self.hot_keys(state).denials(|policy| state.table_secret().hash(policy, key.as_bytes()));
+        v1::KeysReply { denials, ..Default::default() }
+    }
+
+    /// Returns this node's key tracking, updated to the policies of `state`.
+    pub(super) fn hot_keys(&self, state: &ControlState) -> &HotKeys {
+        self.ingress.hot_keys().follow_policies(state.policy_defs().version(), || state.policy_defs().clone());
+        self.ingress.hot_keys()
     }
 }

@@ -1,6 +1,8 @@
 //! The `Keys` gRPC service: adjustments, resets, erasures, permits, overrides, hot keys and explanations.
 //!
-//! Its calls reach the shards through `forward`.
+//! An operation has one file, with two parts. Its method of `ServiceCall` runs on the node that receives the call, and checks the
+//! permission, the request and the cluster version, and audits. Its method of `ShardLeader` builds the command and the reply.
+//! `forward` connects them. The rules that the fake cluster shares are in `quorate_proto::convert::keys`.
 
 mod assignments;
 mod batch;
@@ -13,6 +15,7 @@ mod paging;
 mod plans;
 mod sync;
 mod unblock;
+mod usage;
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -28,10 +31,12 @@ use tonic::{Request, Response, Status};
 
 use self::operations::PermitChange;
 use super::admin::Cluster;
-use super::forward::{Call, Forwarder, Repeat, policy_named};
-use super::ingress::Ingress;
+use super::forward::{Forwarder, Repeat, ServiceCall, policy_named};
+use super::ingress::{Ingress, error};
 use crate::caps;
 use crate::control::ControlState;
+
+type Reply<T> = Result<Response<T>, Status>;
 
 /// The `Keys` and `Plans` gRPC services.
 #[derive(Debug)]
@@ -72,7 +77,7 @@ impl<C: Cluster> Keys<C> {
     }
 }
 
-impl Call {
+impl ServiceCall {
     /// Returns the policy with this name, or `None` for an empty name. Fails if the caller may not use it.
     async fn optional_policy(&mut self, name: &str) -> Result<Option<quorate_core::PolicyId>, Status> {
         if name.is_empty() {
@@ -83,73 +88,58 @@ impl Call {
     }
 }
 
-fn check_key(key: &str) -> Result<(), Status> {
-    let (length, max) = (key.len(), quorate_core::caps::KEY_BYTES);
-    if length > max {
-        return Err(Status::invalid_argument(format!("the key has {length} bytes; a key has at most {max}")));
-    }
-    Ok(())
+/// Returns a leader's error for a request that it cannot decode or carry out.
+fn invalid(problem: impl ToString) -> v1::Error {
+    error(v1::ErrorCode::Invalid, problem.to_string())
 }
 
 #[tonic::async_trait]
 impl<C: Cluster> keys_server::Keys for Keys<C> {
-    async fn adjust(&self, request: Request<v1::AdjustRequest>) -> Result<Response<v1::AdjustResponse>, Status> {
-        self.forwarder.handle(request, Call::adjust).await
+    async fn adjust(&self, request: Request<v1::AdjustRequest>) -> Reply<v1::AdjustResponse> {
+        self.forwarder.handle(request, ServiceCall::adjust).await
     }
 
-    async fn reset(&self, request: Request<v1::ResetRequest>) -> Result<Response<v1::ResetResponse>, Status> {
-        self.forwarder.handle(request, Call::reset).await
+    async fn reset(&self, request: Request<v1::ResetRequest>) -> Reply<v1::ResetResponse> {
+        self.forwarder.handle(request, ServiceCall::reset).await
     }
 
-    async fn unblock(&self, request: Request<v1::NamedKey>) -> Result<Response<v1::UnblockResponse>, Status> {
-        self.forwarder.handle_change(request, Call::unblock).await
+    async fn unblock(&self, request: Request<v1::NamedKey>) -> Reply<v1::UnblockResponse> {
+        self.forwarder.handle_change(request, ServiceCall::unblock).await
     }
 
-    async fn erase(&self, request: Request<v1::EraseRequest>) -> Result<Response<v1::EraseResponse>, Status> {
-        self.forwarder.handle_change(request, Call::erase).await
+    async fn erase(&self, request: Request<v1::EraseRequest>) -> Reply<v1::EraseResponse> {
+        self.forwarder.handle_change(request, ServiceCall::erase).await
     }
 
-    async fn renew(&self, request: Request<v1::PermitsRequest>) -> Result<Response<v1::PermitsResponse>, Status> {
+    async fn renew(&self, request: Request<v1::PermitsRequest>) -> Reply<v1::PermitsResponse> {
         self.forwarder.handle(request, |call, request| call.change_permits(request, PermitChange::Renew)).await
     }
 
-    async fn release(&self, request: Request<v1::PermitsRequest>) -> Result<Response<v1::PermitsResponse>, Status> {
+    async fn release(&self, request: Request<v1::PermitsRequest>) -> Reply<v1::PermitsResponse> {
         self.forwarder.handle(request, |call, request| call.change_permits(request, PermitChange::Release)).await
     }
 
-    async fn override_set(
-        &self,
-        request: Request<v1::OverrideSetRequest>,
-    ) -> Result<Response<v1::OverrideSetResponse>, Status> {
-        self.forwarder.handle_change(request, Call::set_overrides).await
+    async fn override_set(&self, request: Request<v1::OverrideSetRequest>) -> Reply<v1::OverrideSetResponse> {
+        self.forwarder.handle_change(request, ServiceCall::set_overrides).await
     }
 
-    async fn override_remove(
-        &self,
-        request: Request<v1::OverrideRemoveRequest>,
-    ) -> Result<Response<v1::OverrideRemoveResponse>, Status> {
-        self.forwarder.handle_change(request, Call::remove_overrides).await
+    async fn override_remove(&self, request: Request<v1::OverrideRemoveRequest>) -> Reply<v1::OverrideRemoveResponse> {
+        self.forwarder.handle_change(request, ServiceCall::remove_overrides).await
     }
 
-    async fn override_list(
-        &self,
-        request: Request<v1::OverrideListRequest>,
-    ) -> Result<Response<v1::OverrideListResponse>, Status> {
-        self.forwarder.handle(request, Call::list_overrides).await
+    async fn override_list(&self, request: Request<v1::OverrideListRequest>) -> Reply<v1::OverrideListResponse> {
+        self.forwarder.handle(request, ServiceCall::list_overrides).await
     }
 
-    async fn advance_time(
-        &self,
-        request: Request<v1::AdvanceTimeRequest>,
-    ) -> Result<Response<v1::AdvanceTimeResponse>, Status> {
-        self.forwarder.handle(request, Call::advance_time).await
+    async fn advance_time(&self, request: Request<v1::AdvanceTimeRequest>) -> Reply<v1::AdvanceTimeResponse> {
+        self.forwarder.handle(request, ServiceCall::advance_time).await
     }
 
-    async fn top(&self, request: Request<v1::TopRequest>) -> Result<Response<v1::TopResponse>, Status> {
-        self.forwarder.handle(request, Call::top).await
+    async fn top(&self, request: Request<v1::TopRequest>) -> Reply<v1::TopResponse> {
+        self.forwarder.handle(request, ServiceCall::top).await
     }
 
-    async fn explain(&self, request: Request<v1::ExplainRequest>) -> Result<Response<v1::ExplainResponse>, Status> {
+    async fn explain(&self, request: Request<v1::ExplainRequest>) -> Reply<v1::ExplainResponse> {
         let caller = Capabilities::of(request.metadata());
         self.forwarder.handle(request, |call, request| call.explain(request, caller)).await
     }

@@ -4,16 +4,16 @@
 //! messages are released, and their errors have no trailers.
 
 use futures::future::join_all;
-use quorate_core::{Answer, Cost, PolicyId, Receipt};
+use quorate_core::{Cost, PolicyId, Receipt};
+use quorate_proto::convert::keys::{check_key, check_units};
 use quorate_proto::convert::{ChargeRef, FramePacker, receipt_from_wire};
 use quorate_proto::v1;
 use tonic::Status;
 
-use super::check_key;
 use crate::auth::reset_detail;
 use crate::auth::{Action, Permission};
 use crate::control::ControlState;
-use crate::services::forward::{Call, Outgoing, RetrySafety, check_units, policy_named, require_upgrade};
+use crate::services::forward::{Outgoing, RetrySafety, ServiceCall, policy_named, require_upgrade};
 
 /// An action on permits.
 #[derive(Clone, Copy)]
@@ -22,7 +22,7 @@ pub(super) enum PermitChange {
     Release,
 }
 
-impl Call {
+impl ServiceCall {
     pub(super) async fn adjust(mut self, request: v1::AdjustRequest) -> Result<v1::AdjustResponse, Status> {
         let v1::AdjustRequest { policy: name, key, units } = request;
         self.access.permit(if units < 0 { Permission::GiveBack } else { Permission::Charge }, &name)?;
@@ -48,11 +48,7 @@ impl Call {
         let result = self.send(self.hash_of(&key), Outgoing::bare(self.frame(packer), RetrySafety::AtMostOnce)).await;
         let cleared = result.as_ref().ok().and_then(|reset| reset.answer.cleared());
         self.audit(&result, Action::KeyReset, &name, &key, &reset_detail(cleared));
-        let had_state = match result.map_err(without_trailers)?.answer {
-            Answer::Undone(count) => Some(count > 0),
-            _ => cleared.map(|_| true),
-        };
-        Ok(v1::ResetResponse { had_state, cleared })
+        Ok(v1::ResetResponse::from(&result.map_err(without_trailers)?.answer))
     }
 
     pub(super) async fn change_permits(

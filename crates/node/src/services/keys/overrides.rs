@@ -1,20 +1,23 @@
 //! Sets, removes and lists overrides, which live in the shards that own their keys.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use futures::future::try_join_all;
-use quorate_core::{Micros, Stamp, reasons};
-use quorate_proto::convert::override_from_wire;
-use quorate_proto::v1::{self, keys_call};
+use quorate_core::{Answer, Micros, ShardVersion, Stamp};
+use quorate_proto::convert::keys::{ShardView, check_override, check_overrides, complete_override, page_size};
+use quorate_proto::convert::{override_from_wire, refusal_to_wire};
+use quorate_proto::v1::{self, ErrorCode, keys_call};
 use tonic::Status;
 
-use super::batch::{Audited, Batch, all_or_error, check_count};
-use super::check_key;
-use super::paging::{Remaining, page_size};
+use super::batch::{Audited, Batch, all_or_error};
+use super::invalid;
+use super::paging::Remaining;
 use crate::auth::{Action, Permission};
 use crate::control::{ControlState, Feature};
-use crate::services::forward::Attempt;
-use crate::services::forward::{Call, policy_named, require_feature, require_upgrade};
+use crate::services::forward::{Changed, Served, ServiceCall, ShardLeader};
+use crate::services::forward::{policy_named, require_feature, require_upgrade};
+use crate::services::ingress::upgrading;
+use crate::services::node_command::range_to_wire;
 
 impl Batch for v1::OverrideSetRequest {
     type Change = v1::OverrideChange;
@@ -35,57 +38,20 @@ impl Batch for v1::OverrideSetRequest {
     }
 }
 
-impl Call {
+impl ServiceCall {
     pub(super) async fn set_overrides(
-        mut self,
+        self,
         request: v1::OverrideSetRequest,
-        attempt: Attempt,
     ) -> Result<v1::OverrideSetResponse, Status> {
-        self.check_keys(&request.overrides)?;
-        request.overrides.iter().try_for_each(check_lifetime)?;
-        let validate = |state: &ControlState| {
-            require_upgrade(state, "overrides")?;
-            request.overrides.iter().try_for_each(|wire| validate(state, wire))
-        };
-        self.validated(validate).await?;
-        Ok(v1::OverrideSetResponse { changes: self.write_overrides(request, Action::OverrideSet, &attempt).await? })
+        self.write_overrides(request, Action::OverrideSet, validate).await
     }
 
     pub(super) async fn remove_overrides(
-        mut self,
+        self,
         request: v1::OverrideRemoveRequest,
-        attempt: Attempt,
     ) -> Result<v1::OverrideRemoveResponse, Status> {
-        let without_numbers = |v1::NamedKey { policy, key }| v1::KeyOverride { policy, key, ..Default::default() };
-        let overrides: Vec<_> = request.keys.into_iter().map(without_numbers).collect();
-        self.check_keys(&overrides)?;
-        let validate = |state: &ControlState| {
-            require_upgrade(state, "overrides")?;
-            overrides.iter().try_for_each(|wire| policy_named(state, &wire.policy).map(drop))
-        };
-        self.validated(validate).await?;
-        let changes = self
-            .write_overrides(
-                v1::OverrideSetRequest { overrides, ..Default::default() },
-                Action::OverrideRemove,
-                &attempt,
-            )
-            .await?;
-        Ok(v1::OverrideRemoveResponse { removed: changes.iter().map(|change| change.previous.is_some()).collect() })
-    }
-
-    /// Checks the number of overrides, their keys, and the caller's rights.
-    fn check_keys(&self, overrides: &[v1::KeyOverride]) -> Result<(), Status> {
-        check_count(overrides.len(), "overrides")?;
-        let mut seen = BTreeSet::new();
-        for wire in overrides {
-            self.access.permit(Permission::Override, &wire.policy)?;
-            check_key(&wire.key)?;
-            if !seen.insert((&wire.policy, &wire.key)) {
-                return Err(invalid(wire, "it appears twice in the request; keep one"));
-            }
-        }
-        Ok(())
+        let has_policy = |state: &ControlState, wire: &v1::KeyOverride| policy_named(state, &wire.policy).map(drop);
+        self.write_overrides(request.into(), Action::OverrideRemove, has_policy).await.map(Into::into)
     }
 
     /// Replaces each lifetime by an end time, counted from the time of the key's shard.
@@ -105,15 +71,21 @@ impl Call {
         Ok(request)
     }
 
-    /// Sends each shard its overrides, and audits those that changed.
+    /// Validates the overrides, sends each shard its own, and audits those that changed.
     async fn write_overrides(
-        &mut self,
+        mut self,
         request: v1::OverrideSetRequest,
         action: Action,
-        attempt: &Attempt,
-    ) -> Result<Vec<v1::OverrideChange>, Status> {
+        validate_one: fn(&ControlState, &v1::KeyOverride) -> Result<(), Status>,
+    ) -> Result<v1::OverrideSetResponse, Status> {
+        check_overrides(&request.overrides, |policy| self.access.permit(Permission::Override, policy))?;
+        let validate_all = |state: &ControlState| {
+            require_upgrade(state, "overrides")?;
+            request.overrides.iter().try_for_each(|wire| validate_one(state, wire))
+        };
+        self.validated(validate_all).await?;
         let resolved = self.resolve_ends(request.clone()).await?;
-        let written = self.write(&resolved, attempt).await?;
+        let written = self.write(&resolved).await?;
         let changed = request.overrides.iter().zip(&written).filter(|(_, one)| {
             !request.dry_run && (one.had_lost_attempt || one.change.as_ref().is_ok_and(|it| it.current != it.previous))
         });
@@ -126,7 +98,7 @@ impl Call {
                 is_confirmed: one.change.is_ok(),
             }),
         );
-        all_or_error::<v1::OverrideSetRequest>(written, request.dry_run)
+        Ok(v1::OverrideSetResponse { changes: all_or_error::<v1::OverrideSetRequest>(written, request.dry_run)? })
     }
 
     pub(super) async fn list_overrides(
@@ -152,32 +124,63 @@ impl Call {
     }
 }
 
-fn check_lifetime(wire: &v1::KeyOverride) -> Result<(), Status> {
-    let Some(lifetime) = wire.lifetime_us else { return Ok(()) };
-    if wire.until_us.is_some() {
-        return Err(invalid(wire, "it has both an end time and a lifetime; give one"));
+impl ShardLeader<'_> {
+    /// Sets the overrides of `request`, and removes those that have no numbers.
+    pub(crate) async fn write_overrides(&self, request: v1::OverrideSetRequest) -> Served {
+        let now = self.time()?.stamp;
+        self.require_version(ShardVersion::ESCROW)?;
+        let has_anchor = |wire: &v1::KeyOverride| wire.numbers.is_some_and(|numbers| numbers.anchor.is_some());
+        if self.reader().is_upgrading() && request.overrides.iter().any(has_anchor) {
+            return Err(upgrading(self.shard()));
+        }
+        let (mut changes, mut commands) = (Vec::new(), Vec::new());
+        for (place, wire) in (0..).zip(request.overrides) {
+            let policy = self.policy(&wire.policy)?;
+            let foreseen = self.read_key(&wire.key.clone(), |view| {
+                ShardView { now, ..view }.preview_override(policy, wire, request.top_up).map_err(invalid)
+            });
+            let (command, change) = match foreseen {
+                Err(moved) if moved.code() == ErrorCode::WrongShard => {
+                    changes.push(v1::OverrideOutcome { change: None, error: Some(moved) });
+                    continue;
+                }
+                foreseen => foreseen?,
+            };
+            // Only the leader lease shows that the override is still what was read, and only the log stops another attempt.
+            let needs_entry = change.current != change.previous || !self.reader().has_lease() || self.request.is_resend;
+            if needs_entry && !request.dry_run {
+                commands.push((place, command));
+            }
+            changes.push(v1::OverrideOutcome { change: Some(change), error: None });
+        }
+        for Changed { place, answer, is_new } in self.change_once(commands).await? {
+            let Some(v1::OverrideOutcome { change: Some(change), error }) = changes.get_mut(place) else { continue };
+            match answer {
+                _ if !is_new => change.previous.clone_from(&change.current),
+                Answer::Refused(refusal) => *error = Some(refusal_to_wire(&refusal)),
+                answer => complete_override(change, &answer),
+            }
+        }
+        Ok(v1::KeysReply { changes, ..Default::default() })
     }
-    if lifetime <= 0 {
-        return Err(invalid(wire, &format!("its lifetime is {}; give one above 0", Micros(lifetime))));
+
+    /// Returns one page of the shard's overrides. Its tokens are the shard's cursors.
+    pub(crate) fn list_overrides(&self, request: &v1::OverrideListRequest) -> Served {
+        let now = self.time()?.stamp;
+        let max = page_size(request.page_size) as usize;
+        self.read(|view| {
+            let (overrides, next_page_token) = match view.shard.policy_defs().named(&request.policy) {
+                None if !request.policy.is_empty() => Default::default(),
+                policy => ShardView { now, ..view }.overrides(policy.map(|it| it.id), &request.page_token, max),
+            };
+            let page = Some(v1::OverrideListResponse { overrides, next_page_token });
+            Ok(v1::KeysReply { page, current_range: Some(range_to_wire(view.shard.arc())), ..Default::default() })
+        })
     }
-    Ok(())
 }
 
 fn validate(state: &ControlState, wire: &v1::KeyOverride) -> Result<(), Status> {
-    let policy = policy_named(state, &wire.policy)?;
-    let value = override_from_wire(wire).map_err(|problem| invalid(wire, &problem.to_string()))?;
-    if value.anchor.is_some() {
-        require_feature(state, Feature::ANCHORS)?;
-    }
-    if policy.excludes_override(&value) {
-        return Err(invalid(wire, reasons::WINDOW_UNDER_CREDITS));
-    }
-    policy.validate_override(&value).map_err(|problems| invalid(wire, &problems.to_string()))
-}
-
-fn invalid(wire: &v1::KeyOverride, problem: &str) -> Status {
-    let policy: String = wire.policy.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
-    Status::invalid_argument(format!("invalid override of key {:?} under policy {policy:?}: {problem}", wire.key))
+    check_override(state.policy_defs(), wire, || require_feature(state, Feature::ANCHORS))
 }
 
 /// Describes an override for the audit log. A removal has no description.

@@ -6,11 +6,13 @@
 
 use bytes::Bytes;
 use quorate_core::{Cursor, HashRange};
+use quorate_proto::convert::keys::ShardView;
 use quorate_proto::v1;
 use tonic::Status;
 
 use crate::caps;
-use crate::services::forward::{Call, Repeat};
+use crate::services::forward::{Repeat, Served, ServiceCall, ShardLeader};
+use crate::services::node_command::range_to_wire;
 
 /// The position of a listing.
 #[derive(Debug, PartialEq, Eq)]
@@ -69,13 +71,7 @@ fn invalid() -> Status {
     Status::invalid_argument("invalid `page_token`; send the previous page's unchanged, or start the listing again")
 }
 
-/// Returns the size of the page that a request asks for.
-pub(super) fn page_size(requested: u32) -> u32 {
-    let max = caps::OVERRIDES_PER_CALL as u32;
-    if requested == 0 { max } else { requested.min(max) }
-}
-
-impl Call {
+impl ServiceCall {
     /// Returns one page of at most `size` items, or of one shard's reply, and advances `remaining`. `ask` makes the request
     /// for a cursor, and `take` finds the items and the next cursor in a reply.
     pub(super) async fn page<T>(
@@ -106,6 +102,27 @@ impl Call {
             }
         }
         Ok(items)
+    }
+}
+
+impl ShardLeader<'_> {
+    /// Takes one step of a listing. `list` gets the cursor and the most keys, and returns the items and the next cursor.
+    /// Returns those items, and a reply that says where the listing continues.
+    pub(super) async fn step<T>(
+        &self,
+        page_size: u32,
+        list: impl FnOnce(&ShardView<'_>, &[u8], usize) -> Served<(Vec<T>, Bytes)>,
+    ) -> Served<(Vec<T>, v1::KeysReply)> {
+        // After the first step, the leader lease is proof enough that the state is current.
+        if self.request.cursor.is_empty() || !self.reader().has_lease() {
+            self.tick().await?;
+        }
+        self.read(|view| {
+            let (items, next_cursor) =
+                list(&view, &self.request.cursor, caps::LISTING_STEP_KEYS.min(page_size as usize))?;
+            let current_range = Some(range_to_wire(view.shard.arc()));
+            Ok((items, v1::KeysReply { next_cursor, current_range, ..Default::default() }))
+        })
     }
 }
 

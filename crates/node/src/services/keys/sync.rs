@@ -1,21 +1,20 @@
 //! Reads a key's revision, replaces its whole subscription, and audits that.
 
-use std::iter::once;
-
-use quorate_core::{ChangeTime, PlanSync, reasons};
+use quorate_core::{Assign, ChangeTime, PlanSync, ShardVersion, reasons};
+use quorate_proto::convert::keys::{check_key, plan_sync};
 use quorate_proto::trailers;
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
-use super::assignments::time;
+use super::assignments::{ensure_may_change, time};
 use super::batch::Audited;
-use super::check_key;
-use crate::auth::Action;
+use super::invalid;
+use crate::auth::{Action, Scope};
 use crate::control::Feature;
 use crate::services::forward::errors::refused;
-use crate::services::forward::{Attempt, Call, require_feature};
+use crate::services::forward::{Served, ServiceCall, ShardLeader, require_feature};
 
-impl Call {
+impl ServiceCall {
     pub(super) async fn plan_revision(
         mut self,
         request: v1::PlanRevisionRequest,
@@ -23,28 +22,22 @@ impl Call {
         check_key(&request.key)?;
         self.validated(|state| require_feature(state, Feature::SYNC)).await?;
         let call = keys_call::Call::Revision(request.clone());
-        self.write_one(&request.key, call, Attempt::default(), |reply| reply.revision).await?.change
+        self.write_one(&request.key, call, |reply| reply.revision).await?.change
     }
 
-    pub(super) async fn sync_plan(
-        mut self,
-        request: v1::PlanSyncRequest,
-        attempt: Attempt,
-    ) -> Result<v1::PlanChangeResult, Status> {
-        check_key(&request.key)?;
-        let sync = request.sync().map_err(|problem| Status::invalid_argument(problem.to_string()))?;
+    pub(super) async fn sync_plan(mut self, request: v1::PlanSyncRequest) -> Result<v1::PlanChangeResult, Status> {
+        let sync = plan_sync(&request)?;
         self.validated(|state| require_feature(state, Feature::SYNC)).await?;
         self.permit_plans(sync.plan.as_deref().into_iter().chain(next_plan(&sync)).collect()).await?;
-        let is_resend = attempt.is_resend;
         let call = keys_call::Call::SyncPlan(request.clone());
-        let written = self.write_one(&request.key, call, attempt, |mut reply| reply.assigned.pop()?.result).await?;
+        let written = self.write_one(&request.key, call, |mut reply| reply.assigned.pop()?.result).await?;
 
         // An earlier attempt may have made the change, and the revision stale, through a node that stopped before its entry.
         let result = written.change.as_ref().ok();
         let may_have_changed =
-            written.had_lost_attempt || result.is_some_and(|it| is_resend || it.previous != it.current);
+            written.had_lost_attempt || result.is_some_and(|it| self.attempt.is_resend || it.previous != it.current);
         if may_have_changed && !request.dry_run {
-            self.audit_changes(Action::PlanSync, once(audited(&request.key, &sync, result)));
+            self.audit_changes(Action::PlanSync, [audited(&request.key, &sync, result)]);
         }
         let mut result = written.change?;
         if result.ignored {
@@ -52,6 +45,30 @@ impl Call {
         }
         self.hide_foreign_warnings(&mut result);
         Ok(result)
+    }
+}
+
+impl ShardLeader<'_> {
+    pub(crate) async fn plan_revision(&self, key: &str) -> Served {
+        let command = Assign::read_revision(&self.state.ring_secret(), &self.state.table_secret(), key);
+        if !self.request.patterns.is_empty() {
+            self.tick().await?;
+            let scope = Scope::new(&self.request.patterns);
+            self.read(|view| ensure_may_change(view.shard, &command, scope.plan_filter(view.shard.policy_defs())))?;
+        }
+        let answer = self.change_one(command.into()).await?;
+        let revision = answer.revision().map(|revision| v1::PlanRevisionResponse { revision: revision.to_string() });
+        Ok(v1::KeysReply { revision, ..Default::default() })
+    }
+
+    /// Like [`change_plans`](Self::change_plans), for one sync. Its refusal fails the call.
+    pub(crate) async fn sync_plan(&self, request: &v1::PlanSyncRequest) -> Served {
+        self.require_version(ShardVersion::SYNC)?;
+        let sync = request.sync().map_err(invalid)?;
+        let command = Assign::sync(&self.state.ring_secret(), &self.state.table_secret(), &request.key, sync);
+        let mut reply = self.assign_all(vec![command.with_top_up(request.top_up)], request.dry_run).await?;
+        let refusal = reply.assigned.first_mut().and_then(|outcome| outcome.error.take());
+        refusal.map_or(Ok(reply), Err)
     }
 }
 

@@ -10,9 +10,9 @@ use super::response::us;
 use super::sharded::{decided, normalize};
 use crate::auth::{Action, Permission, block_detail};
 use crate::control::Feature;
-use crate::services::forward::{Call, Outgoing, RetrySafety, policy_named};
+use crate::services::forward::{Outgoing, RetrySafety, ServiceCall, policy_named};
 
-impl Call {
+impl ServiceCall {
     pub(super) async fn block(mut self, request: v1::BlockRequest) -> Result<v1::BlockResponse, Status> {
         let v1::BlockRequest { policy: name, key, duration_us } = request;
         let is_long = CommandKind::of_block(duration_us) == CommandKind::LongBlock;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quorate_core::Micros;
 use quorate_core::caps::{LONGEST_US, RESERVATION};
+use quorate_proto::convert::keys::check_units;
 use quorate_proto::convert::{FramePacker, receipt_to_wire};
 use quorate_proto::v1;
 use quorate_proto::v1::handle_contents::Kind;
@@ -22,10 +23,10 @@ use crate::auth::{Action, Permission, give_back_detail};
 use crate::caps;
 use crate::random::Random;
 use crate::services::forward::errors::{DIVIDED, charged, has_reason};
-use crate::services::forward::{Call, Executed, Outgoing, RetrySafety, check_units, policy_named};
+use crate::services::forward::{Executed, Outgoing, RetrySafety, ServiceCall, policy_named};
 use crate::services::request_id;
 
-impl Call {
+impl ServiceCall {
     /// Validates, normalizes and authorizes a check. Returns its parts, and the ID under which its answer is stored.
     pub(super) async fn prepare_check(
         &mut self,

@@ -24,12 +24,12 @@ use crate::auth::Permission;
 use crate::caps;
 use crate::control::ControlState;
 use crate::services::forward::errors::{charged, has_reason, may_have_charged};
-use crate::services::forward::{Call, Denials, Executed, Outgoing, RetrySafety};
+use crate::services::forward::{Denials, Executed, Outgoing, RetrySafety, ServiceCall};
 use crate::services::node_command::tightest;
 
 const RELEASE: &str = "release";
 
-impl Call {
+impl ServiceCall {
     pub(super) async fn refund(mut self, mut request: v1::HandleRequest) -> Answered<v1::CorrectionResponse> {
         let contents = self.open(&request.handle, &[Kind::Check, Kind::Reservation], Permission::Refund).await?;
         self.claim_key(&take(&mut request.idempotency_key), "Refund", &request).await?;

@@ -17,9 +17,9 @@ use super::records::{CallId, Scope};
 use super::sharded::ShardedCheck;
 use crate::caps;
 use crate::services::forward::errors::{has_reason, may_have_charged};
-use crate::services::forward::{Call, Denials, Outgoing};
+use crate::services::forward::{Denials, Outgoing, ServiceCall};
 
-impl Call {
+impl ServiceCall {
     /// Returns whether a provisional command may have failed with `status` only because of the quota.
     pub(super) fn may_be_over_quota(&self, status: &Status) -> bool {
         self.has_request_ids() && has_reason(status, trailers::IDEMPOTENCY_FULL) && !may_have_charged(status)

@@ -14,10 +14,10 @@ use tonic::Status;
 use super::multi_shard::Outcome;
 use super::sharded::{ChargeKind, Decided, Part, ShardedCheck};
 use crate::services::forward::errors::{charged, mismatch};
-use crate::services::forward::{Call, Outgoing};
+use crate::services::forward::{Outgoing, ServiceCall};
 use crate::services::node_command::range_from_wire;
 
-impl Call {
+impl ServiceCall {
     /// Returns how the grant with this `decision` has ended, or `None` if it stands or the shards cannot tell.
     pub(super) async fn ended(
         &self,

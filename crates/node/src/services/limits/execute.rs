@@ -18,12 +18,12 @@ use super::records::{CallId, Step};
 use super::sharded::{Ask, ShardedCheck};
 use crate::random::Random;
 use crate::services::forward::errors::{DIVIDED, has_reason};
-use crate::services::forward::{Call, Denials, RetrySafety};
+use crate::services::forward::{Denials, RetrySafety, ServiceCall};
 
 /// A check as it was decided, and the outcome of each of its parts: all are grants, or at least one is a denial.
 pub(super) type Decisions = (ShardedCheck, Vec<Outcome>);
 
-impl Call {
+impl ServiceCall {
     /// Evaluates `check` without charging anything.
     pub(super) async fn peek(&mut self, mut check: ShardedCheck) -> Result<Decisions, Status> {
         loop {

@@ -39,7 +39,7 @@ pub(crate) use self::records::{correction_id, refund_digest};
 pub(crate) use self::sharded::describe;
 use super::admin::Cluster;
 use super::errors::check_cluster_id;
-use super::forward::{Call, Forwarder, errors, require_upgrade};
+use super::forward::{Forwarder, ServiceCall, errors, require_upgrade};
 use super::keys::Keys;
 use crate::auth::{Access, Permission};
 use crate::control::ControlState;
@@ -69,7 +69,7 @@ impl<C: Cluster> Limits<C> {
     async fn handle<Q: Message, A: Send + 'static, F>(
         &self,
         request: Request<Q>,
-        handler: impl FnOnce(Call, Q) -> F,
+        handler: impl FnOnce(ServiceCall, Q) -> F,
     ) -> Reply<A>
     where
         F: Future<Output = Result<A, Status>> + Send + 'static,
@@ -124,11 +124,11 @@ impl<C: Cluster> limits_server::Limits for Limits<C> {
     }
 
     async fn refund(&self, request: Request<v1::HandleRequest>) -> Reply<v1::CorrectionResponse> {
-        self.handle(request, Call::refund).await.map(mark_replay)
+        self.handle(request, ServiceCall::refund).await.map(mark_replay)
     }
 
     async fn settle(&self, request: Request<v1::SettleRequest>) -> Reply<v1::CorrectionResponse> {
-        self.handle(request, Call::settle).await.map(mark_replay)
+        self.handle(request, ServiceCall::settle).await.map(mark_replay)
     }
 
     async fn adjust(&self, request: Request<v1::LimitsAdjustRequest>) -> Reply<v1::LimitsAdjustResponse> {
@@ -136,11 +136,11 @@ impl<C: Cluster> limits_server::Limits for Limits<C> {
     }
 
     async fn renew(&self, request: Request<v1::HandleRequest>) -> Reply<v1::RenewResponse> {
-        self.handle(request, Call::renew).await.map(mark_replay)
+        self.handle(request, ServiceCall::renew).await.map(mark_replay)
     }
 
     async fn release(&self, request: Request<v1::HandleRequest>) -> Reply<v1::ReleaseResponse> {
-        self.handle(request, Call::release).await.map(mark_replay)
+        self.handle(request, ServiceCall::release).await.map(mark_replay)
     }
 
     async fn authenticate(&self, request: Request<v1::AuthenticateRequest>) -> Reply<v1::AuthenticateResponse> {

@@ -40,7 +40,7 @@ use super::records::{Scope, Step};
 use super::sharded::{Ask, Decided, Part, ShardedCheck};
 use crate::caps;
 use crate::services::forward::errors::{DIVIDED, charged, has_reason, is_record_expired, may_have_charged};
-use crate::services::forward::{Call, Denials, Outgoing, RetrySafety};
+use crate::services::forward::{Denials, Outgoing, RetrySafety, ServiceCall};
 
 /// The state of one part in a round.
 #[derive(Clone)]
@@ -77,7 +77,7 @@ impl Outcome {
 
 /// One attempt to charge all parts.
 struct Round {
-    call: Call,
+    call: ServiceCall,
     check: Arc<ShardedCheck>,
     scope: Scope,
     number: u8,
@@ -85,7 +85,7 @@ struct Round {
     claim: Option<v1::Receipt>,
 }
 
-impl Call {
+impl ServiceCall {
     /// Runs a check on several shards, from round `first` on.
     pub(super) async fn run_rounds(
         &mut self,

@@ -15,9 +15,9 @@ use super::records::Scope;
 use super::response::us;
 use super::sharded::{Ask, ShardedCheck};
 use crate::random::Random;
-use crate::services::forward::{Call, Denials, RetrySafety};
+use crate::services::forward::{Denials, RetrySafety, ServiceCall};
 
-impl Call {
+impl ServiceCall {
     /// Decides a check on several shards that has no ID.
     pub(super) async fn run_without_id(
         &mut self,
@@ -25,27 +25,22 @@ impl Call {
         random: &dyn Random,
     ) -> Result<Decisions, Status> {
         let started = Instant::now();
-        let half = started + self.time_left() / 2;
-        if self.is_likely_denied(&check, started)
-            && let Some(outcomes) = self.precheck(&check, half).await
-        {
-            self.remember_denials(&check, &outcomes, started);
-            return Ok((check, outcomes));
+        let has_prechecks = self.state.cluster_version >= ShardVersion::ROLLBACKS.get();
+        if has_prechecks && self.denied_keys().contains_any(table_hashes(&check), started) {
+            if let Some(outcomes) = self.precheck(&check, started + self.time_left() / 2).await {
+                self.remember_denials(&check, &outcomes, started);
+                return Ok((check, outcomes));
+            }
+            // If this attempt fails, the next one gets its whole deadline.
+            self.denied_keys().remove(table_hashes(&check));
         }
-        // If this attempt fails, the next one gets its whole deadline.
-        self.denied_keys().remove(table_hashes(&check));
         let scope = Scope::private(random, self.now(), check.layout);
         let (check, outcomes) = self.run_rounds(check, scope, 0).await?;
         // A call that had no time for its rollback would have none for a precheck.
-        if Instant::now() < self.deadline {
+        if has_prechecks && Instant::now() < self.deadline {
             self.remember_denials(&check, &outcomes, started);
         }
         Ok((check, outcomes))
-    }
-
-    fn is_likely_denied(&self, check: &ShardedCheck, now: Instant) -> bool {
-        self.state.cluster_version >= ShardVersion::ROLLBACKS.get()
-            && self.denied_keys().contains_any(table_hashes(check), now)
     }
 
     /// Peeks at all parts until `deadline`. Returns their outcomes if those are the answer to the call.

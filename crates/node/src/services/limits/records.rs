@@ -28,7 +28,7 @@ use crate::caps;
 use crate::control::{ControlState, Feature};
 use crate::random::Random;
 use crate::services::forward::errors::{charged, refused};
-use crate::services::forward::{Call, Denials, Executed, Outgoing, RetrySafety, require_feature};
+use crate::services::forward::{Denials, Executed, Outgoing, RetrySafety, ServiceCall, require_feature};
 use crate::services::request_id::Requester;
 
 /// The purpose of the record that a refund and a settlement of one grant share.
@@ -120,7 +120,7 @@ impl Scope {
     }
 }
 
-impl Call {
+impl ServiceCall {
     /// Returns the record of the caller's `key`, or `None` if the key is empty. `request` must not contain the key.
     pub(super) fn key_record(&self, key: &str, method: &str, request: &impl Message) -> Result<Option<CallId>, Status> {
         if key.len() > IDEMPOTENCY_KEY_BYTES {

@@ -27,9 +27,9 @@ use crate::caps;
 use crate::control::Feature;
 use crate::random::Random;
 use crate::services::forward::errors::{charged, may_have_charged, mismatch, refused};
-use crate::services::forward::{Call, Executed, Outgoing, RetrySafety};
+use crate::services::forward::{Executed, Outgoing, RetrySafety, ServiceCall};
 
-impl Call {
+impl ServiceCall {
     pub(super) async fn refund_check(
         mut self,
         wire: v1::CheckWithId,

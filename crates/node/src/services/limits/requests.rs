@@ -11,7 +11,7 @@ use tonic::{Code, Request, Status};
 
 use super::{Limits, Reply, mark_replay};
 use crate::services::Cluster;
-use crate::services::forward::Call;
+use crate::services::forward::ServiceCall;
 use crate::services::forward::errors::{charged, has_reason, may_have_charged};
 
 /// The refusals that a shard gives only after it has read the call's record, and that of a cluster without such records.
@@ -54,21 +54,22 @@ impl<C: Cluster> requests_server::Requests for Limits<C> {
     async fn check(&self, request: Request<v1::CheckWithId>) -> Reply<v1::LimitsCheckResponse> {
         let random = Arc::clone(&self.random);
         let handler =
-            |call: Call, wire: v1::CheckWithId| call.check(wire.call.unwrap_or_default(), wire.request, random);
+            |call: ServiceCall, wire: v1::CheckWithId| call.check(wire.call.unwrap_or_default(), wire.request, random);
         let attempts = Attempts::of(request.metadata(), request.get_ref().request.as_ref());
         self.handle(request, handler).await.map(mark_replay).map_err(|status| attempts.cover(status))
     }
 
     async fn reserve(&self, request: Request<v1::ReserveWithId>) -> Reply<v1::ReserveResponse> {
         let random = Arc::clone(&self.random);
-        let handler =
-            |call: Call, wire: v1::ReserveWithId| call.reserve(wire.call.unwrap_or_default(), wire.request, random);
+        let handler = |call: ServiceCall, wire: v1::ReserveWithId| {
+            call.reserve(wire.call.unwrap_or_default(), wire.request, random)
+        };
         let attempts = Attempts::of(request.metadata(), request.get_ref().request.as_ref());
         self.handle(request, handler).await.map(mark_replay).map_err(|status| attempts.cover(status))
     }
 
     async fn adjust(&self, request: Request<v1::AdjustWithId>) -> Reply<v1::LimitsAdjustResponse> {
-        let handler = |call: Call, wire: v1::AdjustWithId| {
+        let handler = |call: ServiceCall, wire: v1::AdjustWithId| {
             call.adjust_once(wire.call.unwrap_or_default(), Some(wire.request.unwrap_or_default()))
         };
         let attempts = Attempts::of(request.metadata(), request.get_ref().request.as_ref());
@@ -97,6 +98,6 @@ impl<C: Cluster> requests_server::Requests for Limits<C> {
     }
 
     async fn block(&self, request: Request<v1::BlockRequest>) -> Reply<v1::BlockResponse> {
-        self.handle(request, Call::block).await
+        self.handle(request, ServiceCall::block).await
     }
 }

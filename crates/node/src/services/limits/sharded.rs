@@ -13,7 +13,7 @@ use super::require_service;
 use crate::auth::Permission;
 use crate::control::{ControlState, Feature};
 use crate::services::forward::errors::{charged, mismatch};
-use crate::services::forward::{Call, Denials, Executed, Outgoing, Repeat, RetrySafety, policy_named};
+use crate::services::forward::{Denials, Executed, Outgoing, Repeat, RetrySafety, ServiceCall, policy_named};
 
 /// A valid check or reservation.
 #[derive(Clone)]
@@ -151,7 +151,7 @@ pub(super) fn normalize(limits: Vec<v1::CallerLimit>) -> Result<Vec<v1::CallerLi
     Ok(merged)
 }
 
-impl Call {
+impl ServiceCall {
     /// Requires `permission` for `limits`, which [`normalize`] has returned, and finds their policies and shards. `key`
     /// is the call's idempotency key.
     pub(super) async fn shard_check(

@@ -169,3 +169,20 @@ async fn call_without_a_key_peeks_first_after_a_denial() {
         assert_eq!(used(&cluster), [30, 3]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn denials_are_not_remembered_below_version_7() {
+    for version in [6, 7] {
+        let cluster = MemoryCluster::at(quorate_core::ShardVersion::for_cluster(version));
+        let keys = cluster.keys_service();
+        let (state, now) = (Arc::clone(&cluster.world().state), tokio::time::Instant::now());
+        let call = keys.forwarder.own_call(Arc::clone(&state), now);
+        let service = crate::services::Limits::new(keys, Arc::new(crate::random::SeededRandom::new(1)));
+        let request = request(&two_limits(&cluster, 101), "");
+        assert!(!is_allowed(service.check(Request::new(request.clone())).await.unwrap().get_ref()));
+        let hashes = request.limits.iter().map(|limit| {
+            state.table_secret().hash(state.policy_defs().named(&limit.policy).unwrap().id, limit.key.as_bytes())
+        });
+        assert_eq!(call.denied_keys().contains_any(hashes, now), version == 7);
+    }
+}

@@ -1,0 +1,149 @@
+//! Reads a shard in the terms of the wire.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_core::{Assign, Cursor, Fingerprint, KeyStatus, PolicyDef, PolicyId, RingSecret, Shard, ShardCommand};
+use quorate_core::{Stamp, TableSecret, WindowUsage};
+
+use crate::convert::{Malformed, assignment_to_wire, key_report_to_wire, override_from_wire, override_to_wire};
+use crate::convert::{selects_usage, subscription_to_wire};
+use crate::v1;
+
+/// The items of a listing, and the cursor at which it continues. A cursor is empty at the start and at the end.
+type Page<T> = (Vec<T>, Bytes);
+
+/// A shard at one time, with the secrets that hash its keys.
+pub struct ShardView<'a> {
+    pub shard: &'a Shard,
+    pub now: Stamp,
+    pub ring: RingSecret,
+    pub table: TableSecret,
+}
+
+impl ShardView<'_> {
+    pub fn fingerprint(&self, policy: PolicyId, key: &str) -> Fingerprint {
+        Fingerprint::new(&self.ring, &self.table, policy, key.as_bytes())
+    }
+
+    /// Reports a key under the requested policy, or else under those that have state for it, those whose keys are short
+    /// after a forfeit, and those in `also`.
+    pub fn explain(&self, request: &v1::ExplainRequest, also: &[u32]) -> v1::ExplainResponse {
+        let shard = self.shard;
+        let now = self.now.max(shard.stamp());
+        let is_named = !request.policy.is_empty();
+        let mut policies = Vec::new();
+        for policy in shard.policy_defs().iter().filter(|policy| !is_named || policy.name == request.policy) {
+            let key = self.fingerprint(policy.id, &request.key);
+            let Some(status) = shard.key_status(now, policy.id, key) else { continue };
+            if is_named || is_notable(&status) || also.contains(&policy.id.0) {
+                policies.extend(key_report_to_wire(shard, now, key, &status));
+            }
+        }
+        let lookup = Assign::remove(&self.ring, &self.table, &*request.key);
+        let scheduled = subscription_to_wire(&shard.subscription(now, &lookup)).scheduled;
+        v1::ExplainResponse { policies, scheduled, shard: shard.id().0, stamp_us: now.0, unreachable: Vec::new() }
+    }
+
+    /// Returns the command that sets `wire`, or removes it if it has no numbers, and the change that this would make.
+    pub fn preview_override(
+        &self,
+        policy: PolicyId,
+        wire: v1::KeyOverride,
+        top_up: bool,
+    ) -> Result<(ShardCommand, v1::OverrideChange), Malformed> {
+        let key = self.fingerprint(policy, &wire.key);
+        let command = match wire.numbers {
+            Some(_) => ShardCommand::SetOverride { policy, key, value: Arc::new(override_from_wire(&wire)?), top_up },
+            None => ShardCommand::RemoveOverride { policy, key },
+        };
+        let previous = self.shard.key_status(self.now, policy, key).and_then(|status| status.overridden);
+        let previous = previous.map(|value| override_to_wire(&wire.policy, &value));
+        Ok((command, v1::OverrideChange { current: wire.numbers.is_some().then_some(wire), previous, given_back: 0 }))
+    }
+
+    /// Lists the overrides in force, of one policy or of all.
+    pub fn overrides(&self, policy: Option<PolicyId>, cursor: &[u8], max: usize) -> Page<v1::KeyOverride> {
+        let page = self.shard.overrides(self.now, policy, start(cursor), max);
+        let policies = self.shard.policy_defs();
+        let items = page.overrides.iter().filter_map(|(id, it)| Some(override_to_wire(&policies.get(*id)?.name, it)));
+        to_page(items, page.next)
+    }
+
+    /// Lists the keys that have the requested plan, or any.
+    pub fn members(&self, request: &v1::PlanMembersRequest, cursor: &[u8], max: usize) -> Page<v1::Subscription> {
+        let plan = Some(&*request.plan).filter(|plan| !plan.is_empty());
+        if request.with_scheduled {
+            let page = self.shard.subscriptions(plan, start(cursor), max);
+            return to_page(page.items.iter().map(subscription_to_wire), page.next);
+        }
+        let page = self.shard.assignments(plan, start(cursor), max);
+        to_page(page.items.iter().map(|assignment| assignment_to_wire(assignment).into()), page.next)
+    }
+
+    /// Counts the assigned and the scheduled keys of each plan, for [`list_plans`](super::list_plans).
+    pub fn plan_sizes(&self) -> Vec<v1::Plan> {
+        let plan = |name: &str| v1::Plan { name: name.to_owned(), ..Default::default() };
+        let assigned = self.shard.plan_sizes().map(|(name, keys)| v1::Plan { keys, ..plan(name) });
+        let scheduled = self.shard.scheduled_plan_sizes();
+        assigned.chain(scheduled.map(|(name, scheduled_keys)| v1::Plan { scheduled_keys, ..plan(name) })).collect()
+    }
+
+    /// Lists the windows that `request` selects, including those that are closing.
+    pub fn usage(
+        &self,
+        policy: &PolicyDef,
+        request: &v1::UsageListRequest,
+        cursor: &[u8],
+        max: usize,
+    ) -> Page<v1::WindowUsage> {
+        let page = self.shard.recorded_usage(self.now, policy.id, start(cursor), max);
+        let key = |text: &[u8]| Fingerprint::new(&self.ring, &self.table, policy.id, text);
+        let selected = page.items.iter().filter(|it| selects_usage(request, self.shard, self.now, policy, it, key));
+        to_page(selected.map(|window| usage_to_wire(window, policy)), page.next)
+    }
+
+    /// Returns a key's ended windows, and then its running one.
+    pub fn key_usage(&self, policy: &PolicyDef, key: &str) -> Vec<v1::WindowUsage> {
+        let windows = self.shard.key_usage(self.now, policy.id, self.fingerprint(policy.id, key), key.as_bytes());
+        windows.iter().flatten().map(|window| usage_to_wire(window, policy)).collect()
+    }
+
+    /// Lists the balances that are lower than `below`, or all.
+    pub fn balances(&self, policy: PolicyId, below: Option<i64>, cursor: &[u8], max: usize) -> Page<v1::KeyCredits> {
+        let page = self.shard.balances(self.now, policy, start(cursor), max);
+        let selected = page.items.into_iter().filter(|key| below.is_none_or(|below| key.balance < below));
+        to_page(selected.map(v1::KeyCredits::from), page.next)
+    }
+}
+
+fn start(cursor: &[u8]) -> Cursor {
+    Cursor::from_bytes(cursor).unwrap_or_default()
+}
+
+fn to_page<T>(items: impl Iterator<Item = T>, next: Option<Cursor>) -> Page<T> {
+    (items.collect(), next.map_or_else(Bytes::new, |next| Bytes::copy_from_slice(&next.to_bytes())))
+}
+
+fn is_notable(status: &KeyStatus) -> bool {
+    status.has_state
+        || status.overridden.is_some()
+        || status.assignment.is_some()
+        || status.forfeit.is_some()
+        || status.credits.is_some_and(|balance| balance != 0)
+}
+
+fn usage_to_wire(window: &WindowUsage, policy: &PolicyDef) -> v1::WindowUsage {
+    v1::WindowUsage {
+        key: String::from_utf8_lossy(&window.key).into_owned(),
+        plan: window.plan.as_deref().unwrap_or_default().to_owned(),
+        start_us: window.start.0,
+        end_us: window.end.0,
+        used: window.used,
+        limit: window.limit,
+        ended: window.has_ended,
+        incomplete: false,
+        closing: window.is_closing,
+        from_credits: (policy.credits || window.from_credits > 0).then_some(window.from_credits),
+    }
+}
