@@ -20,15 +20,16 @@ pub const QUEUE_SHARE_FACTOR: usize = 8;
 /// time they are answered. Above it, the shard admits fewer commands.
 pub const ADMISSION_TARGET_RATIO: f64 = 0.7;
 /// Time for which every batch must miss the latency target before the admission limit is lowered, so that a single disk
-/// stall does not count as overload. Once a large batch has timed out, the pauses between waves of load count too.
+/// stall does not count as overload. A shard is in a surge once a large batch has timed out. Smaller batches that are on time
+/// then do not restart the window, and every late batch after it lowers the limit.
 pub const ADMISSION_OVERLOAD_WINDOW: Micros = Micros(500_000);
 /// Lower bound of a shard's admission limit: this many commands may be queued or in flight regardless of latency.
 pub const ADMISSION_MIN_COMMANDS: usize = 64;
-/// A shard removes its admission limit this long after the last late or rejected command, unless it expects another wave.
+/// A shard removes its admission limit this long after the last late or rejected command, unless it is in a surge.
 pub const ADMISSION_RESET_DELAY: Micros = Micros(1_000_000);
-/// A shard expects another wave of overload for this long after a large batch has timed out, and after each rejection
+/// A surge lasts for at most this long after a large batch has timed out, and after each rejection
 /// since. It exceeds the time for which the clients' circuit breakers stay open once the shard is timely again.
-pub(crate) const ADMISSION_SATURATION_TIMEOUT: Micros = Micros(3_000_000);
+pub(crate) const ADMISSION_SURGE_TIMEOUT: Micros = Micros(3_000_000);
 /// Admission control treats shorter caller timeouts as if they were this long.
 pub const ADMISSION_MIN_TIMEOUT: Micros = Micros(10_000);
 /// Longest time for which a replica holds frames in each phase of an election: until there is a winner, and until the

@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 
 use super::Node;
 use super::candidate::{Candidate, identify};
-use super::member::{Member, ensure_not_removed};
+use super::member::{RunningMember, ensure_not_removed};
 use super::replacement::{holder_of, replace};
 use crate::auth::Access;
 use crate::caps;
@@ -127,7 +127,7 @@ async fn ensure_reachable(node: &Node, address: &String) -> Result<Candidate, St
 /// every raise that precedes the node's `AddNode`, and a later raise checks the node itself.
 async fn ensure_version_supported(
     node: &Node,
-    member: &Member,
+    member: &RunningMember,
     request: &v1::JoinRequest,
     supported: u32,
 ) -> Result<(), Status> {

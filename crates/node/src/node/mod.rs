@@ -3,7 +3,7 @@
 //! ```text
 //!  Node ─ services: checks, topology, health, admin calls, peer calls
 //!    │ assigned to a cluster: first reserved, then activated
-//!    └► Member ─ log, control group, shard groups, links to the other members
+//!    └► RunningMember ─ log, control group, shard groups, links to the other members
 //! ```
 //!
 //! | Module | Purpose |
@@ -68,7 +68,7 @@ use tonic::Status;
 
 use self::failure::Failed;
 use self::form::Forming;
-use self::member::{Member, MemberError};
+use self::member::{MemberError, RunningMember};
 use self::readiness::{Readiness, Stage};
 use crate::auth::{Access, Gate};
 use crate::caps;
@@ -117,7 +117,7 @@ pub struct Node {
     shortage: std::sync::Mutex<Shortage>,
     tls: NodeTls,
     gate: Gate,
-    member: OnceLock<Arc<Member>>,
+    member: OnceLock<Arc<RunningMember>>,
     /// The node's assignment while it is reserved but not yet activated.
     reservation: watch::Sender<Option<MemberFile>>,
     /// The cluster whose members call this node as one of their own although it has no assignment, and the time of the
@@ -236,11 +236,11 @@ impl Node {
         }
     }
 
-    fn member(&self) -> Option<Arc<Member>> {
+    fn member(&self) -> Option<Arc<RunningMember>> {
         self.member.get().cloned()
     }
 
-    fn joined(&self) -> Result<Arc<Member>, MemberError> {
+    fn joined(&self) -> Result<Arc<RunningMember>, MemberError> {
         self.member().ok_or(MemberError::NoCluster)
     }
 

@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use super::form::{self, Forming};
-use super::member::{Member, MemberError};
+use super::member::{MemberError, RunningMember};
 use super::readiness::{self, Readiness, Stage};
 use super::{Environment, Failure, MemberFile, Node, disk_guard, join, rebalancer, serving, watchdog};
 use crate::disk::{Disk, Files, ignore_not_found};
@@ -142,13 +142,14 @@ impl Node {
         let identity = member_file.identity;
         let (env, settings, ingress) = (self.env.clone(), self.settings.clone(), Arc::clone(&self.ingress));
         let (calls, clients) = (self.calls(), self.clients.clone());
-        let member = Box::pin(Member::start(member_file, env, settings, ingress, clients, calls, self.failed.clone()))
-            .await
-            .map_err(MemberError::into_failure)?;
+        let member =
+            Box::pin(RunningMember::start(member_file, env, settings, ingress, clients, calls, self.failed.clone()))
+                .await
+                .map_err(MemberError::into_failure)?;
         task::spawn(watchdog::monitor_membership(self.me.clone(), Arc::clone(&self.peer_called)));
         task::spawn(watchdog::detect_duplicate_node(self.me.clone()));
-        task::spawn(Member::monitor_fitness(Arc::downgrade(&member), self.leader_zone.clone()));
-        task::spawn(Member::pace_heartbeats(Arc::downgrade(&member)));
+        task::spawn(RunningMember::monitor_fitness(Arc::downgrade(&member), self.leader_zone.clone()));
+        task::spawn(RunningMember::pace_heartbeats(Arc::downgrade(&member)));
         let dns_cache = self.forming.settings.dns_cache;
         member.set_dns_stale(!dns_cache.is_zero());
         let _ = self.member.set(member);

@@ -7,7 +7,7 @@
 //! that an older build cannot read.
 
 use super::Node;
-use super::member::Member;
+use super::member::RunningMember;
 use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, MAX_AUTOMATIC_VERSION};
 use crate::raft::ProposeError;
 use crate::services::admin::cluster_status;
@@ -15,7 +15,7 @@ use crate::services::admin::cluster_status;
 /// Proposes `command` to the control group. No node is added while a raise is being checked.
 pub(super) async fn propose(
     node: &Node,
-    member: &Member,
+    member: &RunningMember,
     command: &ControlCommand,
 ) -> Result<ControlAnswer, ProposeError> {
     match *command {
@@ -32,7 +32,7 @@ pub(super) async fn propose(
 }
 
 /// Raises the cluster version if every node supports `version`.
-async fn raise(node: &Node, member: &Member, version: u32) -> Result<ControlAnswer, ProposeError> {
+async fn raise(node: &Node, member: &RunningMember, version: u32) -> Result<ControlAnswer, ProposeError> {
     let leadership = member.control_leadership();
     // This entry changes nothing, and older builds can read it. Once it is applied, so is every earlier `AddNode`,
     // including one whose caller has gone away.

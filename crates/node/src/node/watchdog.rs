@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use super::Node;
 use super::failure::Failure;
 use super::join::confirm_identity;
-use super::member::Member;
+use super::member::RunningMember;
 use crate::caps;
 use crate::identity::ClusterId;
 use crate::services::admin::cluster_status;
@@ -81,7 +81,7 @@ fn leadership_message(is_reachable: bool, declines_nothing: bool) -> &'static st
 
 /// Asks all other members concurrently about this node's membership. Returns the error message if any of them says that
 /// it was removed.
-async fn is_removed(node: &Node, member: &Member) -> Option<String> {
+async fn is_removed(node: &Node, member: &RunningMember) -> Option<String> {
     let (me, state) = (member.identity(), member.state());
     let others = state.nodes.values().map(|other| &other.address);
     // A node that was killed while joining has no control state yet, so it asks the members in its member file.

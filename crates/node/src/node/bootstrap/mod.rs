@@ -32,7 +32,7 @@ use tonic::Status;
 use self::steps::{assign, data_lost, genesis, member_files, other_nodes, reserve_all, with_candidates};
 use super::Node;
 use super::candidate::{Candidate, identify};
-use super::member::Member;
+use super::member::RunningMember;
 use super::member_file::{MemberFile, same_nodes};
 use super::spec::{ClusterSpec, ensure_matches_existing, parse_spec};
 use crate::caps;
@@ -156,7 +156,7 @@ async fn activate_all(node: &Node, spec: &ClusterSpec) -> Result<Activation, Sta
 }
 
 /// Checks that the request lists the nodes of this member's cluster: the current ones, or those that it started with.
-fn ensure_own_cluster(own: &str, member: &Member, spec: &ClusterSpec) -> Result<(), Status> {
+fn ensure_own_cluster(own: &str, member: &RunningMember, spec: &ClusterSpec) -> Result<(), Status> {
     let initial = &member.member_file().members;
     let current: Vec<String> = member.state().members().map(|node| node.address.clone()).collect();
     if same_nodes(initial, &spec.nodes) || same_nodes(&current, &spec.nodes) {

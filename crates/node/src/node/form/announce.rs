@@ -17,7 +17,7 @@ use crate::caps;
 use crate::identity::ClusterId;
 use crate::node::Node;
 use crate::node::candidate::identify;
-use crate::node::member::Member;
+use crate::node::member::RunningMember;
 
 impl Node {
     /// Handles the announcement in an `Identify` call, if it has one.
@@ -51,7 +51,7 @@ pub(super) async fn run(node: Weak<Node>) {
 
 /// Returns whether a member at one of the `listed` addresses responds. This uses the existing links, whereas each
 /// announcement opens a connection.
-async fn has_member_among(member: &Member, listed: &[String]) -> bool {
+async fn has_member_among(member: &RunningMember, listed: &[String]) -> bool {
     let state = member.state();
     let nodes = state.nodes.values().filter(|node| listed.contains(&node.address));
     let calls = nodes.map(|node| member.call(node.id, Kind::Clock, Bytes::new(), caps::STATUS_TIMEOUT));

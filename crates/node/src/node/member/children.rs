@@ -20,7 +20,7 @@ use quorate_client::task;
 use quorate_core::{ShardId, Term};
 use tokio::time::Instant;
 
-use super::Member;
+use super::RunningMember;
 use super::error::MemberError;
 use super::recovery::is_snapshot_missing;
 use crate::control::{ControlState, ShardInfo, Split};
@@ -38,7 +38,7 @@ enum Origin {
     Snapshot,
 }
 
-impl Member {
+impl RunningMember {
     /// Starts the child of `split` from its seed, if it needs that and the seed is here. Gives `machine` back if the
     /// child is to start like any other shard.
     pub(super) async fn start_child(

@@ -12,7 +12,7 @@ use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::Member;
+use super::RunningMember;
 use crate::caps;
 use crate::clock::{Wall, clock_to_wire};
 use crate::control::MembershipState;
@@ -20,7 +20,7 @@ use crate::fitness::{Fitness, Round};
 use crate::mutex::locked;
 use crate::transport::Call;
 
-impl Member {
+impl RunningMember {
     pub(in crate::node) fn fitness(&self) -> MutexGuard<'_, Fitness> {
         locked(&self.fitness)
     }
@@ -31,7 +31,7 @@ impl Member {
     }
 
     /// Probes the peers and judges the node, until it stops.
-    pub(in crate::node) async fn monitor_fitness(member: Weak<Member>, leader_zone: Option<String>) {
+    pub(in crate::node) async fn monitor_fitness(member: Weak<RunningMember>, leader_zone: Option<String>) {
         let mut transfer: Option<JoinHandle<()>> = None;
         loop {
             let due = Instant::now() + caps::PROBE_INTERVAL;

@@ -13,7 +13,7 @@ use quorate_core::{BudgetStatus, Stamp};
 use quorate_proto::v1::{self, NodeProblem};
 use tokio::time::Instant;
 
-use super::Member;
+use super::RunningMember;
 use crate::clock::lag;
 use crate::control::placement::pool;
 use crate::control::placement::repair::DISK_HUNG;
@@ -27,7 +27,7 @@ use crate::raft::{config, snapshots};
 use crate::shares::{Pressure, ReplicaShares, Totals};
 use crate::{caps, memory};
 
-impl Member {
+impl RunningMember {
     /// Returns the status of this node and its replicas.
     pub(in crate::node) fn status(&self) -> v1::NodeStatus {
         let mut replicas = vec![status_to_wire(0, &self.control.status())];

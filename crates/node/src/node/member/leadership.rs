@@ -7,13 +7,13 @@ use futures::future::join_all;
 use quorate_core::{GroupId, NodeId, ShardId};
 use tokio::time::Instant;
 
-use super::Member;
+use super::RunningMember;
 use super::error::MemberError;
 use crate::caps;
 use crate::control::Standing;
 use crate::raft::IdleHeartbeats;
 
-impl Member {
+impl RunningMember {
     /// Prepares for shutdown: reports that the node is stopping, so that it receives no more leaderships, and transfers
     /// those that it has. Repeats the transfer in case another node handed it a leadership just before seeing the
     /// report.
@@ -43,7 +43,7 @@ impl Member {
     }
 
     /// Sends fewer heartbeats for idle shards while this node leads many, until it stops.
-    pub(in crate::node) async fn pace_heartbeats(member: Weak<Member>) -> Option<()> {
+    pub(in crate::node) async fn pace_heartbeats(member: Weak<RunningMember>) -> Option<()> {
         let mut replicas = member.upgrade()?.replicas.subscribe();
         replicas.wait_for(|replicas| replicas.len() > caps::FULL_HEARTBEAT_SHARDS).await.ok()?;
         let mut heartbeats = IdleHeartbeats::new(&member.upgrade()?.raft)?;

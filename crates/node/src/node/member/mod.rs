@@ -63,7 +63,7 @@ pub(super) use self::error::MemberError;
 pub(super) use self::identity::ensure_not_removed;
 
 /// The running components of a cluster member.
-pub(super) struct Member {
+pub(super) struct RunningMember {
     member_file: MemberFile,
     env: Environment,
     settings: Settings,
@@ -99,7 +99,7 @@ pub(super) struct Member {
     failed: Failed,
 }
 
-impl Member {
+impl RunningMember {
     /// Opens the log, and starts the control group and the replicas known from disk. Replicas assigned later are
     /// started in the background.
     ///
@@ -114,7 +114,7 @@ impl Member {
         clients: TopologySender,
         calls: NodeCalls,
         failed: Failed,
-    ) -> Result<Arc<Member>, MemberError> {
+    ) -> Result<Arc<RunningMember>, MemberError> {
         let (me, began) = (member_file.identity, Instant::now());
         let sync_every = (settings.log.sync == settings::Sync::Interval).then_some(settings.log.sync_interval);
         let raft = config::config(&me.cluster.to_string(), &settings.raft).map_err(MemberError::Raft)?;
@@ -164,7 +164,7 @@ impl Member {
         let registry = ShardRegistry::start(ingress, clock, state.clone(), voters, ask, clients, settings.checks.queue);
         let disk_guard = Mutex::new(DiskGuard::new(settings.log.segment_bytes));
         let fitness = Mutex::new(Fitness::new(me.node, env.random.next_u64()));
-        let member = Arc::new(Member {
+        let member = Arc::new(RunningMember {
             member_file,
             env,
             settings,

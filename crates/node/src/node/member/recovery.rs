@@ -6,7 +6,7 @@ use quorate_client::task;
 use quorate_core::{GroupId, NodeId};
 use tokio::time::Instant;
 
-use super::Member;
+use super::RunningMember;
 use super::error::MemberError;
 use crate::caps;
 use crate::control::ShardInfo;
@@ -18,7 +18,7 @@ use crate::raft::snapshots::SnapshotFiles;
 use crate::raft::types::{LogId, SnapshotMeta};
 use crate::transport::{SnapshotOut, Transport};
 
-impl Member {
+impl RunningMember {
     /// Resets each replica that has committed entries which the rest of its group has lost, so that it restarts from
     /// the group's log. Fails if that happened in the control group.
     pub(super) async fn reset_diverged_replicas(&self) -> Result<(), MemberError> {

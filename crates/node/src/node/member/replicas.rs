@@ -10,7 +10,7 @@ use quorate_core::{GroupId, NodeId, ShardId, ShardVersion};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::Member;
+use super::RunningMember;
 use super::error::MemberError;
 use super::identity::{ensure_address_unchanged, ensure_not_removed};
 use super::recovery::is_snapshot_missing;
@@ -24,7 +24,7 @@ use crate::raft::{Group, ShardMachine, snapshots};
 use crate::sequencer::Proposer as _;
 use crate::{caps, memory};
 
-impl Member {
+impl RunningMember {
     /// Starts and stops replicas as the control state changes, until the control group stops. After startup, only this
     /// task may do so: two replicas of one shard would write to the same log.
     pub(super) async fn reconcile_replicas(self: Arc<Self>) {

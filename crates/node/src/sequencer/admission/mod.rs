@@ -13,8 +13,8 @@
 //!
 //! Timeouts open the clients' circuit breakers, so overload comes in waves, each of which may be shorter than the window.
 //! The probes between them are on time, but say nothing about the next wave. So once a large batch has timed out, the
-//! shard is [saturated](Saturation): smaller batches do not restart the window, and raise the limit only if it has
-//! rejected a frame. A disk stall hits batches of the usual size, so the batches after it end the saturation.
+//! shard is in a [surge](Surge): smaller batches do not restart the window, and raise the limit only if it has
+//! rejected a frame. A disk stall hits batches of the usual size, so the batches after it end the surge.
 //!
 //! A caller's timeout counts as at least [`caps::ADMISSION_MIN_TIMEOUT`], and at least twice the log's baseline
 //! latency. A caller with a shorter timeout would be late, or nearly so, at any load, and is no reason to reject
@@ -42,17 +42,17 @@ pub(super) struct AdmissionLimit {
     last_pressure: Monotonic,
     /// The start of the current window of late batches.
     late_since: Option<Monotonic>,
-    saturation: Option<Saturation>,
+    surge: Option<Surge>,
 }
 
 /// Evidence that the callers have more work than the shard can do, even while they send little.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Saturation {
-    /// The size of the largest batch that has timed out. A timely batch of this size ends the saturation.
+struct Surge {
+    /// The size of the largest batch that has timed out. A timely batch of this size ends the surge.
     commands: usize,
     /// The last time that a large batch timed out or a frame was rejected.
     confirmed_at: Monotonic,
-    /// True if a batch has been on time since the last large one timed out, so that only the saturation keeps the window open.
+    /// True if a batch has been on time since the last large one timed out, so that only the surge keeps the window open.
     is_between_waves: bool,
 }
 
@@ -72,7 +72,7 @@ impl AdmissionLimit {
             rejected: false,
             last_pressure: Monotonic::default(),
             late_since: None,
-            saturation: None,
+            surge: None,
         }
     }
 
@@ -82,9 +82,9 @@ impl AdmissionLimit {
         if held == 0 || fits_share(held, own, more, self.commands) {
             return true;
         }
-        self.expire_saturation(now);
-        if let Some(saturation) = &mut self.saturation {
-            saturation.confirmed_at = now;
+        self.expire_surge(now);
+        if let Some(surge) = &mut self.surge {
+            surge.confirmed_at = now;
         } else if now.0.saturating_sub(self.last_pressure.0) > caps::ADMISSION_RESET_DELAY.0 {
             // Nothing has been late or rejected recently, so the limit is stale: lift it.
             *self = AdmissionLimit::new();
@@ -96,7 +96,7 @@ impl AdmissionLimit {
 
     /// Adjusts the limit after a batch completes. `held` is the number of outstanding commands including that batch.
     pub(super) fn adjust(&mut self, held: usize, batch: Sample, now: Monotonic) {
-        self.expire_saturation(now);
+        self.expire_surge(now);
         if batch.timeout_used > caps::ADMISSION_TARGET_RATIO {
             self.on_late(held, batch, now);
         } else {
@@ -108,25 +108,25 @@ impl AdmissionLimit {
     fn on_late(&mut self, held: usize, batch: Sample, now: Monotonic) {
         self.last_pressure = now;
         if batch.timeout_used > 1.0 && batch.commands > caps::ADMISSION_MIN_COMMANDS {
-            let largest = self.saturation.map_or(0, |saturation| saturation.commands);
-            self.saturation =
-                Some(Saturation { commands: largest.max(batch.commands), confirmed_at: now, is_between_waves: false });
+            let largest = self.surge.map_or(0, |surge| surge.commands);
+            self.surge =
+                Some(Surge { commands: largest.max(batch.commands), confirmed_at: now, is_between_waves: false });
         }
         if now.0.saturating_sub(self.late_since.get_or_insert(now).0) >= caps::ADMISSION_OVERLOAD_WINDOW.0 {
             let on_target = held as f64 * caps::ADMISSION_TARGET_RATIO / batch.timeout_used;
             self.commands = self.commands.min(on_target as usize).max(caps::ADMISSION_MIN_COMMANDS);
-            // A saturated shard cuts at every late batch, because breakers would open within another window.
-            if self.saturation.is_none() {
+            // A shard in a surge cuts at every late batch, because breakers would open within another window.
+            if self.surge.is_none() {
                 self.late_since = Some(now);
             }
         }
     }
 
     fn on_timely(&mut self, batch: Sample) {
-        self.saturation.take_if(|saturation| batch.commands >= saturation.commands);
+        self.surge.take_if(|surge| batch.commands >= surge.commands);
         let mut grows = self.rejected;
-        if let Some(saturation) = &mut self.saturation {
-            saturation.is_between_waves = true;
+        if let Some(surge) = &mut self.surge {
+            surge.is_between_waves = true;
         } else {
             self.late_since = None;
             grows |= batch.timeout_used < caps::ADMISSION_TARGET_RATIO / 2.0;
@@ -136,12 +136,12 @@ impl AdmissionLimit {
         }
     }
 
-    fn expire_saturation(&mut self, now: Monotonic) {
-        if let Some(saturation) = self.saturation
-            && now.0.saturating_sub(saturation.confirmed_at.0) > caps::ADMISSION_SATURATION_TIMEOUT.0
+    fn expire_surge(&mut self, now: Monotonic) {
+        if let Some(surge) = self.surge
+            && now.0.saturating_sub(surge.confirmed_at.0) > caps::ADMISSION_SURGE_TIMEOUT.0
         {
-            self.saturation = None;
-            if saturation.is_between_waves {
+            self.surge = None;
+            if surge.is_between_waves {
                 self.late_since = None;
             }
         }

@@ -110,7 +110,7 @@ fn probes_between_waves_of_overload_neither_raise_nor_lift_the_limit() {
 }
 
 #[test]
-fn saturated_shard_follows_each_batch_while_it_rejects() {
+fn shard_in_a_surge_follows_each_batch_while_it_rejects() {
     let mut limit = limit_after_two_waves();
     for at in (1_020..10_000).step_by(20) {
         assert!(!limit.admits(1, 0, 2_000, ms(at)));
