@@ -5,18 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::PlanChange;
+use quorate_core::caps::{KEY_BYTES, PLAN_LIMITS, POLICIES};
 use quorate_core::policy::file as policy_file;
 use quorate_core::{Assignment, PlanSync, PolicyDef, Revision};
+use quorate_proto::convert::keys::check_plan_removal;
+use quorate_proto::v1;
 
 use super::fake_shard::Forced;
 use super::nodes::{Nodes, Setup};
 use super::outcome::FrameOutcome;
-use crate::admin::{CreditChange, Credited, KeyCredits, KeyUsage, NewOverride, Unblocked, UsageQuery};
-use crate::admin::{Erasure, Explanation, KeyOverride, PlanChangeResult, read_and_sync};
+use crate::admin::{Admin, CreditChange, Credited, KeyCredits, KeyUsage, NewOverride, Unblocked, UsageQuery};
+use crate::admin::{Erasure, Explanation, KeyOverride, Plan, PlanChangeResult, read_and_sync};
 use crate::builder::ClientBuilder;
 use crate::caps;
 use crate::client::Client;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::time::to_micros;
 
 /// An in-process cluster. See the [module documentation](super) for examples.
@@ -58,7 +61,7 @@ pub struct FakeClusterBuilder {
 impl FakeClusterBuilder {
     /// Adds policies from text in the policy file format.
     pub fn toml(self, text: &str) -> Self {
-        self.add(parse(text))
+        self.add(parse(text).map(|file| file.defs))
     }
 
     /// Adds policies. The cluster assigns their IDs. `escrow` has no effect, because the fake cluster never loses a grant.
@@ -85,7 +88,7 @@ impl FakeClusterBuilder {
     /// Creates the cluster.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a policy or the number of shards is invalid. The message
+    /// [`ErrorKind::Invalid`] if a policy or the number of shards is invalid. The message
     /// locates the problem.
     pub fn build(self) -> Result<FakeCluster, Error> {
         let policies = self.policies.map_err(Error::invalid)?;
@@ -100,15 +103,33 @@ impl FakeClusterBuilder {
     }
 }
 
-fn parse(text: &str) -> Result<Vec<PolicyDef>, String> {
-    let lines = |problems: Vec<policy_file::Problem>| problems.iter().map(ToString::to_string).collect::<Vec<_>>();
-    match policy_file::parse_file(text, "policies").map_err(|problems| lines(problems).join("\n"))? {
-        file if file.overrides.is_empty() => Ok(file.defs),
+fn lines(problems: &[policy_file::Problem]) -> String {
+    problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
+}
+
+fn parse(text: &str) -> Result<policy_file::PolicyFile, String> {
+    match policy_file::parse_file(text, "policies").map_err(|problems| lines(&problems))? {
+        file if file.overrides.is_empty() => Ok(file),
         file => Err(format!("policies:{}: overrides would be lost here; call `set_override`", file.overrides[0].line)),
     }
 }
 
+fn nonempty(key: &str) -> Result<&str, Error> {
+    if key.is_empty() { Err(Error::invalid(format!("a key must have 1 to {KEY_BYTES} bytes, not 0"))) } else { Ok(key) }
+}
+
+fn unknown_plan_is_invalid(error: Error) -> Error {
+    if error.kind() == ErrorKind::NotFound { Error::invalid(error.to_string()) } else { error }
+}
+
+/// Validates all policies of a cluster.
 fn validate(policies: &[PolicyDef]) -> Result<(), Error> {
+    let plan_limits = policies.iter().map(|policy| policy.plans.len()).sum();
+    for (count, max, noun) in [(policies.len(), POLICIES, "policies"), (plan_limits, PLAN_LIMITS, "limits of plans")] {
+        if count > max {
+            return Err(Error::invalid(format!("there would be {count} {noun}, but a cluster has at most {max}")));
+        }
+    }
     for (at, policy) in policies.iter().enumerate() {
         policy.validate().map_err(|problem| Error::invalid(format!("policy {:?}: {problem}", policy.name)))?;
         if policies.iter().take(at).any(|other| other.name == policy.name) {
@@ -174,36 +195,74 @@ impl FakeCluster {
             .connect_lazily_over(Arc::new(self.nodes.clone()), 1)
     }
 
+    /// Returns an [`Admin`] for the code under test. Its calls get a real node's validation, and the injected faults.
+    ///
+    /// It serves the calls on overrides, plans, usage and credits, `unblock`, `explain` and `erase`, and reads the current
+    /// policies. Any other call fails with [`ErrorKind::Unsupported`]. Credentials are not checked.
+    ///
+    /// ```
+    /// # use quorate_client::{admin::NewOverride, testing::FakeCluster};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), quorate_client::Error> {
+    /// let cluster = FakeCluster::from_toml("[[policy]]\nname = \"p\"\nalgorithm = \"fixed_window\"\nlimit = 9\nwindow = \"1h\"\n")?;
+    /// cluster.admin().override_set(NewOverride::new("p", "acme").limit(90)).await?;
+    /// assert_eq!(cluster.remaining("p", "acme"), Some(90));
+    /// # Ok(()) }
+    /// ```
+    pub fn admin(&self) -> Admin {
+        Admin::fake(Nodes::endpoints().collect(), self.nodes.clone())
+    }
+
     /// Advances the cluster's clock, up to a total of 100 years. The clients' cached denials age with it, but their
     /// other timers do not. So a permit that is held gets no renewal meanwhile, and is lost after its `ttl`.
     pub fn advance(&self, by: Duration) {
         self.nodes.advance(by);
     }
 
-    /// Adds policies or replaces those with the same names, like `quorate policy apply`. The change is enforced
-    /// immediately. Clients learn of it a moment later, and a check of a new policy waits for that.
+    /// Adds policies and plans, or replaces those with the same names, like `quorate policy apply`. The change is
+    /// enforced immediately. Clients learn of it a moment later, and a check of a new policy waits for that.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a policy is invalid, or would
+    /// [`ErrorKind::Invalid`] if a policy is invalid, or would
     /// [lose its balances](Self::discard_credits). The message locates the problem, and nothing is changed.
     pub fn apply_toml(&self, text: &str) -> Result<(), Error> {
-        self.apply_defs(parse(text).map_err(Error::invalid)?)
+        let merged = parse(text).map_err(Error::invalid)?.merged_with(self.nodes.policy_defs().as_slice(), "policies");
+        self.apply_defs(merged.map_err(|problems| Error::invalid(lines(&problems)))?)
     }
 
-    /// Like [`apply_toml`](Self::apply_toml), but takes [`PolicyDef`] values.
+    /// Like [`apply_toml`](Self::apply_toml), but takes [`PolicyDef`] values, each with all its plans.
     ///
     /// # Errors
-    /// Same as [`apply_toml`](Self::apply_toml).
+    /// Same as [`apply_toml`](Self::apply_toml), and if a plan that has keys would be left in no policy.
     pub fn apply_defs(&self, policies: impl IntoIterator<Item = PolicyDef>) -> Result<(), Error> {
         let new: Vec<_> = policies.into_iter().collect();
-        validate(&new)?;
-        if !self.discards_credits {
-            self.nodes.ensure_balances_stay(&new)?;
-        }
         let mut all = self.nodes.policy_defs().as_slice().to_vec();
         all.retain(|old| new.iter().all(|new| new.name != old.name));
         all.extend(new);
+        validate(&all)?;
+        self.ensure_nothing_is_lost(&all)?;
         self.nodes.apply_defs(all);
+        Ok(())
+    }
+
+    /// Fails if replacing the policies by `all` would remove a plan that has keys, or discard a balance.
+    fn ensure_nothing_is_lost(&self, all: &[PolicyDef]) -> Result<(), Error> {
+        for Plan { name, keys, scheduled_keys, .. } in self.nodes.direct(None, async |admin| admin.plan_list().await)? {
+            if all.iter().flat_map(|policy| &policy.plans).all(|limit| limit.plan != name) {
+                check_plan_removal(&v1::Plan { name, keys, scheduled_keys, ..Default::default() })
+                    .map_err(|status| Error::invalid(status.message().to_owned()))?;
+            }
+        }
+        let current = self.nodes.policy_defs();
+        for PolicyDef { name, .. } in all.iter().filter(|new| !new.credits && !self.discards_credits) {
+            let had_credits = current.named(name).is_some_and(|old| old.credits);
+            if had_credits && self.list_credits(name, None)?.iter().any(|key| key.balance != 0) {
+                return Err(Error::invalid(format!(
+                    "keys still have balances under policy {name:?}; nothing was changed: keep credits = true, or \
+                     discard the balances with `discard_credits`"
+                )));
+            }
+        }
         Ok(())
     }
 
@@ -214,7 +273,7 @@ impl FakeCluster {
         FakeCluster { nodes: self.nodes.clone(), discards_credits: discard }
     }
 
-    /// Sets a key's override, like [`Admin::override_set`](crate::admin::Admin::override_set). As with a real cluster,
+    /// Sets a key's override, like [`Admin::override_set`]. As with a real cluster,
     /// clients may serve cached denials for up to another second of cluster time; skip it with
     /// [`advance`](Self::advance).
     ///
@@ -229,8 +288,8 @@ impl FakeCluster {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy) if the policy does not exist, and
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the numbers do not suit it.
+    /// [`ErrorKind::UnknownPolicy`] if the policy does not exist, and
+    /// [`ErrorKind::Invalid`] if the numbers do not suit it.
     pub fn set_override(&self, new: NewOverride) -> Result<(), Error> {
         self.nodes.set_override(new)
     }
@@ -238,33 +297,33 @@ impl FakeCluster {
     /// Removes a key's override, and returns whether it had one.
     ///
     /// # Errors
-    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy) if the policy does not exist.
+    /// [`ErrorKind::UnknownPolicy`] if the policy does not exist.
     pub fn remove_override(&self, policy: &str, key: &str) -> Result<bool, Error> {
         self.nodes.remove_override(policy, key)
     }
 
-    /// Returns the overrides in force, like [`Admin::override_list`](crate::admin::Admin::override_list).
+    /// Returns the overrides in force, like [`Admin::override_list`].
     ///
     /// # Errors
     /// Fails if `policy` does not exist.
     pub fn list_overrides(&self, policy: Option<&str>) -> Result<Vec<KeyOverride>, Error> {
-        self.nodes.list_overrides(policy)
+        self.nodes.direct(policy, async |admin| admin.override_list(policy).await)
     }
 
-    /// Assigns a key to a plan, like [`Admin::plan_assign`](crate::admin::Admin::plan_assign).
+    /// Assigns a key to a plan, like [`Admin::plan_assign`].
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the plan does not exist.
+    /// [`ErrorKind::Invalid`] if the plan does not exist.
     pub fn assign(&self, assignment: Assignment) -> Result<(), Error> {
         self.change_plan(PlanChange::assign(assignment)).map(drop)
     }
 
-    /// Makes or schedules a change of a key's plan, like [`Admin::plan_change`](crate::admin::Admin::plan_change).
+    /// Makes or schedules a change of a key's plan, like [`Admin::plan_change`].
     ///
     /// # Errors
     /// Fails if the plan does not exist, or an option is invalid.
     pub fn change_plan(&self, change: PlanChange) -> Result<PlanChangeResult, Error> {
-        self.nodes.change_plan(change)
+        self.nodes.direct(None, async |admin| admin.plan_change(change).await).map_err(unknown_plan_is_invalid)
     }
 
     /// Ends a key's assignment, and returns whether it had one.
@@ -272,23 +331,25 @@ impl FakeCluster {
         self.change_plan(PlanChange::unassign(key)).is_ok_and(|result| result.previous.assignment.is_some())
     }
 
-    /// Returns a key's revision, like [`Admin::plan_revision`](crate::admin::Admin::plan_revision).
+    /// Returns a key's revision, like [`Admin::plan_revision`].
     ///
     /// # Errors
     /// Fails if the key is empty or too long.
     pub fn plan_revision(&self, key: &str) -> Result<Revision, Error> {
-        self.nodes.plan_revision(key)
+        self.nodes.direct(None, async |admin| admin.plan_revision(nonempty(key)?).await)
     }
 
-    /// Replaces a key's subscription, like [`Admin::plan_sync`](crate::admin::Admin::plan_sync).
+    /// Replaces a key's subscription, like [`Admin::plan_sync`].
     ///
     /// # Errors
     /// Fails if a plan does not exist, or the revision is out of date.
     pub fn sync_plan(&self, key: &str, sync: PlanSync) -> Result<PlanChangeResult, Error> {
-        self.nodes.sync_plan(key, sync)
+        self.nodes
+            .direct(None, async |admin| admin.plan_sync(nonempty(key)?, sync).await)
+            .map_err(unknown_plan_is_invalid)
     }
 
-    /// Reads and syncs a key's subscription, like [`Admin::plan_sync_with`](crate::admin::Admin::plan_sync_with).
+    /// Reads and syncs a key's subscription, like [`Admin::plan_sync_with`].
     ///
     /// # Errors
     /// Returns an error of `read`, or of the last [`sync_plan`](Self::sync_plan).
@@ -300,94 +361,95 @@ impl FakeCluster {
         read_and_sync(|| ready(self.plan_revision(key)), read, |sync| ready(self.sync_plan(key, sync))).await
     }
 
-    /// Erases a key, like [`Admin::erase`](crate::admin::Admin::erase).
+    /// Erases a key, like [`Admin::erase`].
     /// Counters such as [`granted`](Self::granted) stay.
     ///
     /// # Errors
-    /// [`ErrorKind::NeedsForce`](crate::ErrorKind::NeedsForce) if the key has recorded totals or a balance.
+    /// [`ErrorKind::NeedsForce`] if the key has recorded totals or a balance.
     pub fn erase(&self, key: &str) -> Result<Erasure, Error> {
-        self.nodes.erase(key, false)
+        self.nodes.direct(None, async |admin| admin.erase(nonempty(key)?).await)
     }
 
-    /// Erases a key with its totals and balance, like [`Admin::erase_forced`](crate::admin::Admin::erase_forced).
+    /// Erases a key with its totals and balance, like [`Admin::erase_forced`].
     ///
     /// # Errors
     /// Fails if the key is empty or too long.
     pub fn erase_forced(&self, key: &str) -> Result<Erasure, Error> {
-        self.nodes.erase(key, true)
+        self.nodes.direct(None, async |admin| admin.erase_forced(nonempty(key)?).await)
     }
 
-    /// Returns what an erasure would remove, like [`Admin::erase_preview`](crate::admin::Admin::erase_preview).
+    /// Returns what an erasure would remove, like [`Admin::erase_preview`].
     ///
     /// # Errors
     /// Fails if the key is empty or too long.
     pub fn erase_preview(&self, key: &str) -> Result<Erasure, Error> {
-        self.nodes.erase_preview(key)
+        self.nodes.direct(None, async |admin| admin.erase_preview(nonempty(key)?).await)
     }
 
-    /// Reports a key's state without its recent denials, like [`Admin::explain`](crate::admin::Admin::explain).
+    /// Reports a key's state without its recent denials, like [`Admin::explain`].
     ///
     /// # Errors
     /// Fails if `policy` does not exist.
     pub fn explain(&self, key: &str, policy: Option<&str>) -> Result<Explanation, Error> {
-        self.nodes.explain(key, policy)
+        self.nodes.direct(policy, async |admin| admin.explain(nonempty(key)?, policy).await)
     }
 
-    /// Returns a key's recorded usage, like [`Admin::usage_get`](crate::admin::Admin::usage_get).
+    /// Returns a key's recorded usage, like [`Admin::usage_get`].
     ///
     /// # Errors
     /// Fails if the policy does not exist or does not record usage.
     pub fn recorded_usage(&self, policy: &str, key: &str) -> Result<Vec<KeyUsage>, Error> {
-        self.nodes.usage(policy, key)
+        self.nodes.direct(Some(policy), async |admin| admin.usage_get(policy, key).await)
     }
 
-    /// Returns the items of all pages of [`Admin::usage_list`](crate::admin::Admin::usage_list), ordered by key.
+    /// Returns the items of all pages of [`Admin::usage_list`], ordered by key.
     ///
     /// # Errors
     /// Fails if the policy or the plan does not exist, or the policy does not record usage.
     pub fn list_usage(&self, query: &UsageQuery) -> Result<Vec<KeyUsage>, Error> {
-        self.nodes.list_usage(query)
+        Ok(self.nodes.direct(Some(&query.policy), async |admin| admin.usage_list(query, None).await)?.items)
     }
 
-    /// Adds or voids a lot, like [`Admin::credits_change`](crate::admin::Admin::credits_change). Clients may serve cached
+    /// Adds or voids a lot, like [`Admin::credits_change`]. Clients may serve cached
     /// denials for up to another second of cluster time; skip it with [`advance`](Self::advance).
     ///
     /// # Errors
     /// Fails if the policy does not exist or has no `credits`, or if the change is invalid.
     pub fn change_credits(&self, policy: &str, change: CreditChange) -> Result<Credited, Error> {
-        self.nodes.change_credits(policy, change)
+        nonempty(&change.key)?;
+        self.nodes.direct(Some(policy), async |admin| admin.credits_change(policy, change).await)
     }
 
-    /// Returns a key's balance and lots, like [`Admin::credits_get`](crate::admin::Admin::credits_get).
+    /// Returns a key's balance and lots, like [`Admin::credits_get`].
     ///
     /// # Errors
     /// Fails if the policy does not exist or has no `credits`.
     pub fn credits(&self, policy: &str, key: &str) -> Result<KeyCredits, Error> {
-        self.nodes.credits(policy, key)
+        self.nodes.direct(Some(policy), async |admin| admin.credits_get(policy, key).await)
     }
 
-    /// Returns the items of all pages of [`Admin::credits_list`](crate::admin::Admin::credits_list), ordered by key.
+    /// Returns the items of all pages of [`Admin::credits_list`], ordered by key.
     ///
     /// # Errors
     /// Same as [`credits`](Self::credits).
     pub fn list_credits(&self, policy: &str, below: Option<i64>) -> Result<Vec<KeyCredits>, Error> {
-        self.nodes.list_credits(policy, below)
+        Ok(self.nodes.direct(Some(policy), async |admin| admin.credits_list(policy, below, None).await)?.items)
     }
 
-    /// Lifts a key's block, like [`Admin::unblock`](crate::admin::Admin::unblock).
+    /// Lifts a key's block, like [`Admin::unblock`].
     ///
     /// # Errors
-    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy) if the policy does not exist.
+    /// [`ErrorKind::UnknownPolicy`] if the policy does not exist.
     pub fn unblock(&self, policy: &str, key: &str) -> Result<Unblocked, Error> {
-        self.nodes.unblock(policy, key)
+        self.nodes.direct(Some(policy), async |admin| admin.unblock(policy, key).await)
     }
 
-    /// Fails during an injected outage. The methods that set up and inspect this cluster ignore outages, so call this
-    /// first where one of them stands in for a call of [`Admin`](crate::admin::Admin).
+    /// Fails during an injected outage. The methods that set up and inspect this cluster ignore outages, unlike the calls
+    /// of [`admin`](Self::admin).
     ///
     /// # Errors
-    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if the cluster is [unavailable](Self::set_unavailable) or
-    /// [leaderless](Self::set_leaderless), and [`ErrorKind::Deadline`](crate::ErrorKind::Deadline) if it [hangs](Self::hang).
+    /// [`ErrorKind::Unavailable`] if the cluster is [unavailable](Self::set_unavailable) or
+    /// [leaderless](Self::set_leaderless), and [`ErrorKind::Deadline`] if it [hangs](Self::hang).
     pub fn ensure_available(&self) -> Result<(), Error> {
         self.nodes.ensure_available()
     }
@@ -461,7 +523,7 @@ impl FakeCluster {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy) if the policy does not exist.
+    /// [`ErrorKind::UnknownPolicy`] if the policy does not exist.
     pub fn deny(&self, policy: &str, retry_after: Option<Duration>) -> Result<(), Error> {
         self.force(policy, Some(Forced::Denial(retry_after.map(to_micros))))
     }
@@ -470,7 +532,7 @@ impl FakeCluster {
     /// decision.
     ///
     /// # Errors
-    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy) if the policy does not exist.
+    /// [`ErrorKind::UnknownPolicy`] if the policy does not exist.
     pub fn fail(&self, policy: &str) -> Result<(), Error> {
         self.force(policy, Some(Forced::TableFull))
     }
@@ -479,7 +541,7 @@ impl FakeCluster {
     /// another second of cluster time; skip it with [`advance`](Self::advance).
     ///
     /// # Errors
-    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy) if the policy does not exist.
+    /// [`ErrorKind::UnknownPolicy`] if the policy does not exist.
     pub fn decide(&self, policy: &str) -> Result<(), Error> {
         self.force(policy, None)
     }

@@ -40,7 +40,7 @@ pub(super) struct Audit {
 
 pub(super) struct FakeShard {
     pub(super) shard: Shard,
-    index: u64,
+    pub(super) index: u64,
     pub(super) term: u64,
     pub(super) leader: u64,
     recent: RecentCharges,

@@ -2,7 +2,8 @@
 //!
 //! [`FakeCluster`] runs the same state machine as real nodes, in this process and without a network. Its clock moves
 //! only when the test advances it. It hands out the real [`Client`](crate::Client), so retries, sessions, request IDs,
-//! handles, the denial cache and fallbacks behave as in production.
+//! handles, the denial cache and fallbacks behave as in production. Billing and support code gets the real
+//! [`Admin`](crate::admin::Admin) from [`FakeCluster::admin`].
 //!
 //! ```toml
 //! [dev-dependencies]

@@ -15,6 +15,7 @@ mod denial_cache;
 mod dialing;
 mod failover;
 mod fake;
+mod fake_admin;
 mod fake_cluster;
 mod fallback;
 mod faults;

@@ -7,31 +7,30 @@
 //! answers, and no tag is reused on a stream.
 //!
 //! This file has the methods with which tests control and inspect the nodes. `state` holds their shared state, `wire`
-//! connects clients to them, `serve` handles each frame, `limits` each unary call, and the other modules
-//! the calls of operators.
+//! connects clients to them, `serve` handles each frame, and `unary` passes each other call to `limits` or `admin`.
 
-mod credits;
-mod erase;
-mod explain;
+mod admin;
 mod limits;
-mod overrides;
 mod serve;
 mod state;
-mod sync;
+mod unary;
 mod wire;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use quorate_core::{Answer, Check, Cost, Decision, Limit, PolicyDef, PolicyDefs, PolicyId, Receipt, Stamp};
 use quorate_proto::v1;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use tokio::sync::watch;
 
-use self::state::{ClusterState, NODES, RING, initial_leader};
+use self::state::{ClusterState, NODES, initial_leader};
 use super::clock::Clock;
 use super::fake_shard::{Forced, KeyCounters};
+use crate::admin::{Admin, NewOverride};
+use crate::error::{Error, ErrorKind};
 
 pub use self::state::address;
 pub use super::outcome::FrameOutcome;
@@ -53,6 +52,8 @@ pub struct Nodes {
     state: Arc<Mutex<ClusterState>>,
     clock: Clock,
     topology: Arc<watch::Sender<v1::TopologyUpdate>>,
+    /// Whether admin calls through this handle are [direct](Self::direct).
+    is_direct: bool,
 }
 
 impl Nodes {
@@ -60,7 +61,8 @@ impl Nodes {
     pub fn new(setup: Setup) -> Nodes {
         let clock = Clock::new(setup.follows_tokio);
         let state = ClusterState::new(setup.shards, setup.audited, clock.clone());
-        Nodes { topology: Arc::new(watch::channel(state.update()).0), state: Arc::new(Mutex::new(state)), clock }
+        let topology = Arc::new(watch::channel(state.update()).0);
+        Nodes { topology, state: Arc::new(Mutex::new(state)), clock, is_direct: false }
     }
 
     fn lock(&self) -> MutexGuard<'_, ClusterState> {
@@ -71,6 +73,54 @@ impl Nodes {
     /// Returns the endpoints of all nodes.
     pub fn endpoints() -> impl Iterator<Item = String> {
         (1..=NODES).map(address)
+    }
+
+    /// Makes an admin call at once, whatever faults are injected. A listing has one page.
+    ///
+    /// If the call's `policy` does not exist, the error is `UnknownPolicy`, where `Admin` reports `NotFound`.
+    pub(super) fn direct<T>(
+        &self,
+        policy: Option<&str>,
+        call: impl AsyncFnOnce(Admin) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let admin = Admin::fake(Vec::new(), Nodes { is_direct: true, ..self.clone() });
+        call(admin).now_or_never().expect("a direct call never waits").map_err(|error| match policy {
+            Some(name) if error.kind() == ErrorKind::NotFound && self.lock().policy(name).is_none() => {
+                Error::unknown_policy(name)
+            }
+            _ => error,
+        })
+    }
+
+    /// Sets a key's override, and tops up a token bucket whose capacity grows.
+    ///
+    /// # Errors
+    /// Fails if the policy does not exist or the override is invalid.
+    pub fn set_override(&self, new: NewOverride) -> Result<(), Error> {
+        self.direct(Some(&new.policy.clone()), async |admin| admin.override_set(new).await).map(drop)
+    }
+
+    /// Removes a key's override, and returns whether it had one.
+    ///
+    /// # Errors
+    /// Fails if the policy does not exist.
+    pub fn remove_override(&self, policy: &str, key: &str) -> Result<bool, Error> {
+        self.direct(Some(policy), async |admin| admin.override_remove(policy, key).await)
+    }
+
+    /// Fails if all nodes are down, a shard has no leader, or requests are being held.
+    pub(crate) fn ensure_available(&self) -> Result<(), Error> {
+        let state = self.lock();
+        let (kind, problem) = if (1..=NODES).all(|node| state.down.contains(&node)) {
+            (ErrorKind::Unavailable, "no node is reachable")
+        } else if state.shards.values().any(|fake_shard| fake_shard.leader == 0) {
+            (ErrorKind::Unavailable, "a shard has no leader")
+        } else if state.held.is_some() {
+            (ErrorKind::Deadline, "the cluster does not respond")
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(kind, format!("{problem}; nothing was changed")).charged(false))
     }
 
     /// Replaces the policy set on all shards and notifies the clients. IDs are assigned as in a real cluster: an
@@ -296,7 +346,7 @@ impl Nodes {
 
     /// Returns the shard that owns `key`.
     pub fn shard_of(&self, key: &str) -> u32 {
-        self.lock().ring.shard_of(RING.hash(key.as_bytes())).0
+        self.lock().shard_of(key).0
     }
 
     /// Returns the decision that a check of cost 1 would get now, without charging. Returns `None` if the policy does

@@ -10,6 +10,7 @@ use quorate_core::{
 use quorate_proto::{convert, v1};
 use rand::rngs::SmallRng;
 use tokio::sync::{mpsc, watch};
+use tonic::Status;
 
 use super::Nodes;
 use super::limits::Records;
@@ -123,6 +124,23 @@ impl ClusterState {
 
     pub(super) fn fake_shard(&self, ring_hash: u64) -> Option<&FakeShard> {
         self.shards.get(&self.ring.shard_of(ring_hash).0)
+    }
+
+    pub(super) fn shard_of(&self, key: &str) -> ShardId {
+        self.ring.shard_of(RING.hash(key.as_bytes()))
+    }
+
+    /// Returns the shard that owns `key`. Fails if it has no leader.
+    pub(super) fn led_shard(&self, key: &str) -> Result<ShardId, Status> {
+        self.led(self.shard_of(key))
+    }
+
+    /// Returns `shard`. Fails if it has no leader.
+    pub(super) fn led(&self, shard: ShardId) -> Result<ShardId, Status> {
+        match self.shards.get(&shard.0) {
+            Some(fake_shard) if fake_shard.leader != 0 && !self.down.contains(&fake_shard.leader) => Ok(shard),
+            _ => Err(Status::unavailable(format!("shard {} has no leader", shard.0))),
+        }
     }
 
     /// Installs `policies` on every shard as the next version of the policy set. The escrow is never opened.

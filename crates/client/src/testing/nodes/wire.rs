@@ -12,7 +12,6 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
 use super::Nodes;
-use crate::dispatch::unary::FakeNodes;
 use crate::transport::wire::{Incoming, ReportError, Wire, WireError};
 
 /// The capacity of each stream's response channel.
@@ -115,11 +114,5 @@ impl Nodes {
         if stalled {
             std::future::pending().await
         }
-    }
-}
-
-impl FakeNodes for Nodes {
-    fn call(&self, method: v1::batched_call::Method) -> BoxFuture<'_, Result<v1::BatchedResult, tonic::Status>> {
-        Nodes::call(self, method).boxed()
     }
 }

@@ -6,6 +6,7 @@ use quorate_core::{
     Answer, Check, CheckKind, Cost, Decision, DenialReason, Fingerprint, Limit, LimitAnswer, Micros, PolicyId, Receipt,
     ShardCommand, ShardId, caps,
 };
+use quorate_proto::convert::keys::{check_units, policy_named};
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::v1;
 use quorate_proto::v1::batched_call::Method;
@@ -17,7 +18,7 @@ use super::records::{Identity, Stored};
 use super::{Reply, from_us, invalid, mismatch, respond, to_us};
 use crate::testing::nodes::state::{ClusterState, RING, TABLE};
 use crate::types::decision::may_have_spent_credits;
-use crate::{CheckSpec, Error, limit};
+use crate::{CheckSpec, limit};
 
 const DEFAULT_RESERVATION_TTL_US: u64 = 60_000_000;
 
@@ -127,6 +128,7 @@ impl ClusterState {
     }
 
     pub(super) fn adjust(&mut self, call: v1::LimitsAdjustRequest, id: Option<v1::RequestId>) -> Reply {
+        check_units(call.units)?;
         let shard = self.led_shard(&call.key)?;
         let (policy, key) = self.find(&call.policy, &call.key)?;
         let identity = self.identify(&call.idempotency_key, id, &call.key, Method::Adjust(call.clone()))?;
@@ -167,7 +169,8 @@ impl ClusterState {
     }
 
     fn find(&self, policy: &str, key: &str) -> Result<(PolicyId, Fingerprint), Status> {
-        self.fingerprint(policy, key).ok_or_else(|| Status::not_found(Error::unknown_policy(policy).to_string()))
+        let policy = policy_named(&self.policies, policy)?.id;
+        Ok((policy, Fingerprint::new(&RING, &TABLE, policy, key.as_bytes())))
     }
 
     pub(super) fn is_concurrency(&self, policy: PolicyId) -> bool {

@@ -10,7 +10,7 @@ use quorate_proto::v1::batched_call::Method;
 use quorate_proto::v1::ended::Cause;
 use quorate_proto::v1::handle_contents::Kind;
 use quorate_proto::{trailers, v1};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::charges::{Charged, Decided};
 use super::{Reply, invalid, refused, respond, to_us};
@@ -63,7 +63,7 @@ impl ClusterState {
     fn open(&self, text: &str, kinds: &[Kind]) -> Result<(Handle, Charged), Status> {
         let Some(handle) = self.records.handles.get(text).filter(|handle| kinds.contains(&handle.kind)) else {
             let problem = "invalid handle: this cluster did not issue it, or it is for another kind of call";
-            return Err(refused(Code::InvalidArgument, trailers::INVALID_HANDLE, problem));
+            return Err(refused(trailers::INVALID_HANDLE, problem));
         };
         let charged = &self.records.charges[handle.index];
         charged.limits.iter().try_for_each(|limit| self.led_shard(&limit.key).map(drop))?;
@@ -175,7 +175,7 @@ impl ClusterState {
         let charged = self.records.charges[index].clone();
         let changed = match &charged.corrected {
             Some((first, changed)) if *first == correction => *changed,
-            Some(_) => return Err(refused(Code::FailedPrecondition, trailers::HANDLE_SPENT, reasons::HANDLE_SPENT)),
+            Some(_) => return Err(refused(trailers::HANDLE_SPENT, reasons::HANDLE_SPENT)),
             None if charged.is_granted() => self.correct(&charged, &correction)?,
             None => 0,
         };
@@ -246,5 +246,5 @@ impl Decided<'_> {
 }
 
 fn expired(message: &str) -> Status {
-    refused(Code::FailedPrecondition, trailers::HANDLE_EXPIRED, message)
+    refused(trailers::HANDLE_EXPIRED, message)
 }

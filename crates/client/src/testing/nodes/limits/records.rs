@@ -7,7 +7,7 @@ use quorate_core::key::route;
 use quorate_core::{Answer, CommandResult, Fingerprint, Refusal, ShardCommand, Stamp, caps, reasons};
 use quorate_proto::v1::batched_call::Method;
 use quorate_proto::{convert, trailers, v1};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::charges::{Charged, Part};
 use super::corrections::Handle;
@@ -93,7 +93,7 @@ impl ClusterState {
         let Some(identity) = identity else { return Ok(None) };
         match self.records.by_name.get(&identity.name).filter(|(first, _)| self.clock.stamp() < first.until) {
             Some((first, _)) if first.content != identity.content => {
-                Err(refused(Code::InvalidArgument, trailers::KEY_REUSED, reasons::KEY_REUSED))
+                Err(refused(trailers::KEY_REUSED, reasons::KEY_REUSED))
             }
             found => Ok(found.map(|(_, stored)| stored.clone())),
         }
