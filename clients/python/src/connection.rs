@@ -394,12 +394,12 @@ impl Connection {
     fn billing(&self) -> PyResult<Billing> {
         self.ensure_open()?;
         if let Some(fake) = &self.fake {
-            return Ok(Billing::fake(fake.get().cluster()?));
+            return Ok(Billing(fake.get().cluster()?.admin()));
         }
         let credentials = &self.credentials;
         let admin = Admin::new(&self.endpoints).map_err(raise)?.with(credentials.tls()?, Admin::tls);
         let admin = admin.with(credentials.token()?, Admin::token);
-        Ok(Billing::real(admin.allow_plaintext_token(credentials.allows_plaintext_token)))
+        Ok(Billing(admin.allow_plaintext_token(credentials.allows_plaintext_token)))
     }
 
     /// Returns the call that shuts this process's client down, if it has one.

@@ -36,7 +36,7 @@ pub(crate) fn raise(error: Error) -> PyErr {
 }
 
 /// Returns the exception for a call that was rejected before anything was sent.
-pub(crate) fn rejected(kind: ErrorKind, message: impl ToString) -> PyErr {
+fn rejected(kind: ErrorKind, message: impl ToString) -> PyErr {
     Description { kind, message: message.to_string(), may_have_charged: false }.raise(None)
 }
 

@@ -48,7 +48,7 @@ class FullError(Error):
 
 
 class UnsupportedError(Error):
-    """The cluster's version is too old for the call, or a fake cluster lacks it."""
+    """The cluster's version is too old for the call."""
 
 
 class StaleRevisionError(Error):

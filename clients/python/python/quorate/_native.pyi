@@ -1,5 +1,6 @@
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from types import GenericAlias
 from typing import Generic, Literal, TypeAlias, TypeVar, final
 
 from ._changes import PlanChangeResult, PlanWarning
@@ -411,6 +412,7 @@ class Poller:
 
 @final
 class Call(Generic[_T_co]):
+    def __class_getitem__(cls, key: object) -> GenericAlias: ...
     def wait(self) -> _T_co: ...
     def poll(self, poller: Poller, token: int) -> _T_co | Poller: ...
     def cancel(self) -> None: ...
@@ -482,7 +484,7 @@ class Connection:
         timeout: Seconds | None = None,
         on_unavailable: Fallback | None = None,
     ) -> Call[Decision]: ...
-    def peek(self, limit: LimitSpec, timeout: Seconds | None, on_unavailable: Fallback | None) -> Call[Decision]: ...
+    def peek(self, one: LimitSpec, timeout: Seconds | None, on_unavailable: Fallback | None) -> Call[Decision]: ...
     def acquire(
         self,
         limits: Sequence[LimitSpec],

@@ -77,7 +77,7 @@ class FakeCluster:
         self._cluster.advance(time)
 
     def apply(self, policies: str | os.PathLike[str], *, discard_credits: bool = False) -> None:
-        """Adds policies, or replaces those with the same names. Dropping balances needs `discard_credits`."""
+        """Adds policies and plans, or replaces those with the same names. Dropping balances needs `discard_credits`."""
         self._cluster.apply(_text(policies), discard_credits)
 
     def set_unavailable(self, unavailable: bool = True) -> None:
