@@ -1,4 +1,4 @@
-"""Runs scenarios.toml through all clients side by side, on one cluster."""
+"""Runs scenarios.toml through all clients side by side, on one real cluster and on a fake one."""
 
 import argparse
 import asyncio
@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 from .cluster import HERE, HOST, Cluster
-from .drivers import CliDriver, Driver, HttpDriver, ProcessDriver
+from .drivers import CliDriver, Driver, FakeDriver, HttpDriver, ProcessDriver
 from .steps import Failure, Inconclusive, Run, applies, load
 
 ATTEMPTS = 3
@@ -41,7 +41,9 @@ def plan(drivers: dict[str, Driver], only: str) -> list[Run]:
         for client, driver in drivers.items():
             if only not in scenario["name"] or (client == "cli" and not scenario.get("cli")):
                 continue
-            differences = {name for name, difference in file["difference"].items() if client in difference["in"]}
+            # The fake has no differences of its own.
+            library = "rust" if client == "fake" else client
+            differences = {name for name, difference in file["difference"].items() if library in difference["in"]}
             for variant in "plain", "id":
                 if applies(scenario, conditions := differences | {variant}):
                     runs.append(Run(scenario, f"{client}-{variant}-{number}", driver, conditions))
@@ -74,16 +76,17 @@ async def outage(cluster: Cluster, lengths: list[float]) -> AsyncIterator[None]:
     lengths.append(round(time.monotonic() - start, 1))
 
 
-async def inject_faults(cluster: Cluster, runs: list[Run]) -> list[float]:
+async def inject_faults(cluster: Cluster, fake: FakeDriver, runs: list[Run]) -> list[float]:
     """Plays the phases that have faults, and returns the length of each outage."""
     lengths: list[float] = []
-    async with outage(cluster, lengths), cluster.paused():
+    async with outage(cluster, lengths), fake.paused(), cluster.paused():
         await for_each(runs, lambda run: run.play("paused"), len(runs))
     await for_each(runs, lambda run: run.play("resumed"))
-    async with outage(cluster, lengths), cluster.paused():
+    async with outage(cluster, lengths), fake.paused(), cluster.paused():
         await asyncio.sleep(SHORT_PAUSE)
     leader = await cluster.leader()
     async with outage(cluster, lengths):
+        await fake.kill_leader()
         leader.kill()
         failover = asyncio.create_task(for_each(runs, lambda run: run.play("failover"), len(runs)))
     await failover
@@ -92,13 +95,14 @@ async def inject_faults(cluster: Cluster, runs: list[Run]) -> list[float]:
 
 async def play(cluster: Cluster, only: str) -> None:
     await cluster.start()
-    runs = plan(await start_drivers(cluster), only)
+    fake = FakeDriver(await cluster.spawn("fake", cluster.binaries / "scenario-driver", "--fake", piped=True))
+    runs = plan(await start_drivers(cluster) | {"fake": fake}, only)
     await for_each(runs, lambda run: run.play("healthy"))
     services = [run for run in runs if "traffic" in run.scenario]
     stop = asyncio.Event()
     traffic = asyncio.create_task(for_each(services, lambda run: run.send_traffic(stop)))
     try:
-        outages = await inject_faults(cluster, runs)
+        outages = await inject_faults(cluster, fake, runs)
     finally:
         stop.set()
         await traffic

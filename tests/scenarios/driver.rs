@@ -1,4 +1,6 @@
 //! Makes the calls of the scenarios through the Rust client. `drivers.py` describes the protocol.
+//!
+//! With `--fake`, the client talks to a `FakeCluster`, and further calls inject its faults and read its totals.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -8,10 +10,13 @@ use std::time::Duration;
 
 use quorate_client::identity::FromExtension;
 use quorate_client::layer::RateLimitLayer;
-use quorate_client::{Charge, Client, Decision, Error, RequestId, Reservation};
+use quorate_client::testing::FakeCluster;
+use quorate_client::{Charge, Client, ClientBuilder, Decision, Error, RequestId, Reservation};
 use quorate_core::Amounts;
 use serde_json::{Value, json};
 use tower::{Layer as _, ServiceExt as _};
+
+const FAKE_ELECTION_TIME: Duration = Duration::from_millis(300);
 
 enum Grant {
     Check(Decision),
@@ -22,6 +27,7 @@ enum Grant {
 struct Driver {
     client: Client,
     default_client: Client,
+    fake: Option<FakeCluster>,
     /// The latest grant of each key.
     grants: Mutex<HashMap<String, Grant>>,
 }
@@ -66,6 +72,11 @@ impl Driver {
     }
 
     async fn make(&self, call: &Value) -> Result<Value, Error> {
+        if let Some(fake) = &self.fake
+            && let Some(action) = call["fake"].as_str()
+        {
+            return control(fake, action, call).await;
+        }
         let [method, policy, key] = ["do", "policy", "key"].map(|name| call[name].as_str().expect(name));
         let time = |name: &str| call[name].as_u64().map(Duration::from_millis);
         let timeout = time("timeout_ms").expect("every call has a timeout");
@@ -136,6 +147,32 @@ impl Driver {
     }
 }
 
+/// Does to the fake cluster what `cluster.py` does to the real one.
+async fn control(fake: &FakeCluster, action: &str, call: &Value) -> Result<Value, Error> {
+    match action {
+        "pause" => fake.hang(),
+        "resume" => fake.release(),
+        "kill_leader" => {
+            fake.set_leaderless(true);
+            // This breaks the connections.
+            fake.set_unavailable(true);
+            fake.set_unavailable(false);
+            let fake = fake.clone();
+            tokio::spawn(async move {
+                tokio::time::sleep(FAKE_ELECTION_TIME).await;
+                fake.set_leaderless(false);
+            });
+        }
+        "total" => {
+            let [policy, key] = ["policy", "key"].map(|name| call[name].as_str().expect(name));
+            let windows = fake.admin().usage_get(policy, key).await?;
+            return Ok(json!({ "total": windows.iter().map(|window| window.used).sum::<u64>() }));
+        }
+        _ => panic!("unknown call {call}"),
+    }
+    Ok(json!({}))
+}
+
 /// Sends one request through the layer, and returns its status.
 async fn serve(client: &Client, policy: &str, key: &str) -> u16 {
     let customer = FromExtension::new(|key: &String| Some(key.clone()));
@@ -151,10 +188,16 @@ async fn serve(client: &Client, policy: &str, key: &str) -> u16 {
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let runtime = tokio::runtime::Runtime::new()?;
     let endpoints = std::env::var("QUORATE_ENDPOINTS")?;
-    let builder = || Client::builder().endpoints(endpoints.split(',')).connect_timeout(Duration::from_secs(60));
-    let client = runtime.block_on(builder().deadline(Duration::from_millis(1500)).connect())?;
-    let default_client = runtime.block_on(builder().connect())?;
-    let driver = Arc::new(Driver { client, default_client, grants: Mutex::default() });
+    let create_fake = || FakeCluster::builder().toml(include_str!("policies.toml")).follow_tokio_time().build();
+    let fake = std::env::args().any(|argument| argument == "--fake").then(create_fake).transpose()?;
+    let connect = |builder: ClientBuilder| match &fake {
+        Some(fake) => runtime.block_on(fake.connect_with(builder)),
+        None => runtime.block_on(builder.endpoints(endpoints.split(',')).connect()),
+    };
+    let builder = Client::builder().connect_timeout(Duration::from_secs(60));
+    let client = connect(builder.clone().deadline(Duration::from_millis(1500)))?;
+    let default_client = connect(builder)?;
+    let driver = Arc::new(Driver { client, default_client, fake, grants: Mutex::default() });
     for line in std::io::stdin().lines() {
         let call: Value = serde_json::from_str(&line?)?;
         let driver = Arc::clone(&driver);

@@ -5,9 +5,10 @@ JSON, runs them concurrently, and prints each answer as a line with the call's `
 """
 
 import asyncio
+import contextlib
 import itertools
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 from .cluster import Cluster, Json, attempts, post
 
@@ -36,6 +37,24 @@ class ProcessDriver:
         self.process.stdin.write(json.dumps(call | {"tag": tag}).encode() + b"\n")
         await asyncio.wait([answer, self.reader], return_when=asyncio.FIRST_COMPLETED)
         return answer.result() if answer.done() else self.reader.result()
+
+
+class FakeDriver(ProcessDriver):
+    """The Rust client on a `FakeCluster`, which has the same faults as the real cluster."""
+
+    @contextlib.asynccontextmanager
+    async def paused(self) -> AsyncIterator[None]:
+        await self({"fake": "pause"})
+        try:
+            yield
+        finally:
+            await self({"fake": "resume"})
+
+    async def kill_leader(self) -> None:
+        await self({"fake": "kill_leader"})
+
+    async def total(self, policy: str, key: str) -> int | None:
+        return (await self({"fake": "total", "policy": policy, "key": key})).get("total")
 
 
 class HttpDriver:

@@ -4,7 +4,7 @@ import asyncio
 import tomllib
 
 from .cluster import HERE, TIMEOUT, Cluster, Json, attempts
-from .drivers import Driver
+from .drivers import Driver, FakeDriver
 
 PHASES = ("healthy", "paused", "resumed", "failover")
 ID_OPTIONS = {"id", "retry", "request_ttl_ms"}
@@ -98,7 +98,8 @@ class Run:
         """Waits for the expected total, since refunds may still run in the background."""
         listed = next(total["is"] for total in self.scenario["totals"] if applies(total, self.conditions))
         expected = [self.served] if listed == "served" else listed
+        recorder = self.driver if isinstance(self.driver, FakeDriver) else cluster
         async for _ in attempts(0.25):
-            if (total := await cluster.total(self.policy, self.key)) in expected:
+            if (total := await recorder.total(self.policy, self.key)) in expected:
                 return
         raise Failure(f"{self}: the recorded total is {total}, not one of {expected}")
