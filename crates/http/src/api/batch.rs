@@ -21,18 +21,38 @@ use tokio::time::Instant;
 use super::call::Route;
 use super::caps;
 use super::execute::{Executor, RequestContext};
-use super::json::{Member, Members};
+use super::json::{Json, Members};
 use super::problem::{Code, Problem};
 use super::request::read_body;
 use super::response::Response as CallResponse;
+use super::routes;
+use super::schema::{IdempotencyKey, Operation, Schema, Success, Type, required};
 use crate::metrics;
 
 pub(super) const PATH: &str = "/v1/batch";
+#[cfg_attr(not(test), expect(dead_code, reason = "only the generator of the document reads it"))]
+pub(super) const OPERATION: Operation = Operation {
+    id: "batch",
+    summary: "Make several independent calls",
+    description: "Each call gets the status, headers and body of its own route, also if it is malformed. If the \
+                  batch's own status is 4xx, no call has started.",
+    example: r#"{"calls": [{"check": {"policy": "per-user", "key": "alice"}}]}"#,
+    idempotency_key: IdempotencyKey::Unused,
+    success: Success::new(
+        "BatchResults",
+        "The results in the order of the calls. With Accept: application/x-ndjson, each is a line that is sent when \
+         its call completes.",
+    ),
+};
+pub(super) const BODY: Schema = Schema::object("BatchRequest", &[required("calls", CALLS)]);
+const CALLS: Schema = Schema::array(&Schema::of(Type::BatchCall).named("BatchCall"), caps::BATCH_CALLS)
+    .about("The calls. Each has one member: a route without /v1/, with that route's body.");
+
 /// The response to a single call with this header has it too, with the most calls of a batch.
 pub(super) const DISCOVERY: HeaderName = HeaderName::from_static("quorate-batch");
 /// Keeps nginx from holding back the lines until the slowest call has completed.
 const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
-const LINES: &str = "application/x-ndjson";
+pub(super) const LINES: &str = "application/x-ndjson";
 /// The size that the result of a check of one limit fits in.
 const USUAL_RESULT_BYTES: usize = 640;
 
@@ -52,7 +72,7 @@ pub(super) async fn serve(executor: Arc<Executor>, request: Request) -> Result<R
     if headers.idempotency_key.is_some() {
         return Err(Problem::malformed("a batch takes no Idempotency-Key; give each call a `request_id`"));
     }
-    let calls = Members::parse(&body, &["calls"])?.required("calls")?.bodies(caps::BATCH_CALLS)?;
+    let calls = Members::parse(&body, BODY.fields())?.required("calls")?.bodies()?;
     let permits = Arc::clone(&executor.batched_calls).try_acquire_many_owned(calls.len() as u32);
     let refusal = match permits {
         // A bad token also fails the calls that need no client, so it costs the cluster one request.
@@ -88,7 +108,7 @@ fn respond(media_type: &'static str, body: Body) -> Response {
 }
 
 impl Batch {
-    async fn document(&self, calls: Vec<Member>) -> Vec<u8> {
+    async fn document(&self, calls: Vec<Json>) -> Vec<u8> {
         let mut out = Vec::with_capacity(calls.len() * USUAL_RESULT_BYTES);
         let mut results = FuturesOrdered::from_iter((0..).zip(calls).map(|(index, call)| self.result(index, call)));
         out.extend_from_slice(b"{\"results\":[\n");
@@ -103,7 +123,7 @@ impl Batch {
     }
 
     /// Sends the results that complete together as one chunk. The channel has space for all.
-    async fn send_lines(&self, calls: Vec<Member>, sender: &mpsc::Sender<Vec<u8>>) {
+    async fn send_lines(&self, calls: Vec<Json>, sender: &mpsc::Sender<Vec<u8>>) {
         let count = calls.len();
         let results = FuturesUnordered::from_iter((0..).zip(calls).map(|(index, call)| self.result(index, call)));
         let mut chunks = results.ready_chunks(count);
@@ -117,12 +137,12 @@ impl Batch {
     }
 
     /// Executes one call, and returns `index` with its response.
-    async fn result(&self, index: usize, call: Member) -> (usize, CallResponse) {
+    async fn result(&self, index: usize, call: Json) -> (usize, CallResponse) {
         let (route, body) = match route_of(call) {
             Ok(named) => named,
             Err(problem) => return (index, problem.encode()),
         };
-        let decoded = body.object(route.members).and_then(|members| route.decode_members(members));
+        let decoded = Members::of(body, "", route.body.fields()).and_then(|members| route.decode_members(members));
         let response = self.executor.serve(&self.context, decoded).await.unwrap_or_else(Problem::encode);
         self.executor.batched_responses.record(metrics::Route::of(route.path), &response, self.started.elapsed());
         (index, response)
@@ -130,13 +150,13 @@ impl Batch {
 }
 
 /// Returns the route that an element of `calls` names, and its body.
-fn route_of(call: Member) -> Result<(&'static Route, Member), Problem> {
+fn route_of(call: Json) -> Result<(&'static Route, Json), Problem> {
     let named = call.into_only_member().and_then(|(name, body)| {
-        let route = Route::batched().find(|route| route.name() == name)?;
+        let route = routes::batched().find(|route| route.name() == name)?;
         Some((route, body))
     });
     named.ok_or_else(|| {
-        let names = Vec::from_iter(Route::batched().map(Route::name)).join(", ");
+        let names = Vec::from_iter(routes::batched().map(Route::name)).join(", ");
         Problem::malformed(format!("a call must be an object with exactly one of the members {names}"))
     })
 }

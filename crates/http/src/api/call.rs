@@ -1,129 +1,27 @@
-//! The table of routes, and the call that each route's body describes.
+//! [`Route`], and the call that a route's body describes.
 
 use std::time::Duration;
 
 use quorate_client::{Amounts, CheckSpec, Client, Decision, Error, Limit, limit};
-use quorate_core::caps::{KEY_BYTES, LIMITS_PER_CHECK, POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION, UNITS};
+use quorate_core::caps::UNITS;
 use quorate_core::{Floor, LimitOptions, Micros};
 
-use super::billing::{BillingCall, routes as billing};
-use super::caps;
+use super::billing::BillingCall;
 use super::json::{Member, Members};
 use super::problem::Problem;
 use super::request::{Headers, RequestId};
+use super::schema::{Operation, Schema};
 
 /// A path that accepts `POST` with a JSON object.
 pub(super) struct Route {
     pub(super) path: &'static str,
     /// Whether a batch may call it. A route that opens a connection, or can have a large answer, is not batched.
     pub(super) is_batched: bool,
-    /// The members that the object may have.
-    pub(super) members: &'static [&'static str],
+    #[cfg_attr(not(test), expect(dead_code, reason = "only the generator of the document reads it"))]
+    pub(super) operation: Operation,
+    pub(super) body: Schema,
     pub(super) decode: fn(&mut Members) -> Result<Call, Problem>,
 }
-
-/// Lists the members of one limit, followed by `$more`.
-macro_rules! limit_members {
-    ($($more:literal),*) => {
-        &["policy", "key", "cost", "limit", "window_ms", "leave", $($more),*]
-    };
-}
-
-const CHECK_MEMBERS: &[&str] =
-    limit_members!["limits", "max_delay_ms", "refundable", "request_id", "request_ttl_ms", "retry"];
-
-pub(super) const ROUTES: &[Route] = &[
-    Route {
-        path: "/v1/check",
-        is_batched: true,
-        members: CHECK_MEMBERS,
-        decode: |body| {
-            let is_refundable = body.optional("refundable").map(Member::bool).transpose()?.unwrap_or_default();
-            decide(body, if is_refundable { Kind::Refundable } else { Kind::Check })
-        },
-    },
-    Route {
-        path: "/v1/peek",
-        is_batched: true,
-        members: limit_members!["limits", "max_delay_ms"],
-        decode: |body| decide(body, Kind::Peek),
-    },
-    Route { path: "/v1/refund", is_batched: true, members: &["handle", "check"], decode: refund },
-    Route {
-        path: "/v1/reserve",
-        is_batched: true,
-        members: limit_members!["fixed", "limits", "ttl_ms", "request_id", "request_ttl_ms", "retry"],
-        decode: |body| {
-            let ttl = body.number("ttl_ms", 1..=caps::RESERVATION_MS)?.map(Duration::from_millis);
-            decide(body, Kind::Reserve { ttl })
-        },
-    },
-    Route { path: "/v1/settle", is_batched: true, members: &["handle", "actual"], decode: settle },
-    Route {
-        path: "/v1/adjust",
-        is_batched: true,
-        members: &["policy", "key", "units", "window_ms", "request_id", "request_ttl_ms", "retry"],
-        decode: adjust,
-    },
-    Route {
-        path: "/v1/block",
-        is_batched: true,
-        members: &["policy", "key", "duration_ms"],
-        decode: |body| {
-            let (policy, key) = policy_and_key(body)?;
-            let duration = Duration::from_millis(body.required("duration_ms")?.integer(0..=caps::WINDOW_MS)?);
-            Ok(Call::Block { policy, key, duration })
-        },
-    },
-    Route {
-        path: "/v1/reset",
-        is_batched: true,
-        members: &["policy", "key"],
-        decode: |body| policy_and_key(body).map(|(policy, key)| Call::Reset { policy, key }),
-    },
-    Route {
-        path: "/v1/permits/take",
-        is_batched: true,
-        members: limit_members!["limits", "max_delay_ms", "request_id", "request_ttl_ms", "retry"],
-        decode: |body| decide(body, Kind::Permit),
-    },
-    Route {
-        path: "/v1/permits/renew",
-        is_batched: true,
-        members: &["handle"],
-        decode: |body| handle(body).map(Call::Renew),
-    },
-    Route {
-        path: "/v1/permits/release",
-        is_batched: true,
-        members: &["handle"],
-        decode: |body| handle(body).map(Call::Release),
-    },
-    billing::ASSIGN,
-    billing::UNASSIGN,
-    billing::UNSCHEDULE,
-    billing::REVISION,
-    billing::SYNC,
-    billing::LIST_PLANS,
-    billing::LIST_MEMBERS,
-    billing::SET_OVERRIDE,
-    billing::REMOVE_OVERRIDE,
-    billing::LIST_OVERRIDES,
-    billing::LIST_USAGE,
-    billing::GET_USAGE,
-    billing::UNBLOCK,
-    billing::EXPLAIN,
-    billing::ERASE,
-    billing::ADD_CREDITS,
-    billing::VOID_CREDITS,
-    billing::GET_CREDITS,
-    billing::LIST_CREDITS,
-];
-
-/// The members that describe one limit, in the body itself or in an element of `limits`.
-pub(super) const LIMIT_MEMBERS: &[&str] = limit_members![];
-/// The same for a reservation.
-pub(super) const RESERVED_MEMBERS: &[&str] = limit_members!["fixed"];
 
 /// A decoded request body. The strings of `Refund`, `Renew` and `Release` are handles.
 #[derive(Debug)]
@@ -169,13 +67,8 @@ struct OwnedLimit {
 }
 
 impl Route {
-    /// Returns the routes that a batch may call.
-    pub(super) fn batched() -> impl Iterator<Item = &'static Route> {
-        ROUTES.iter().filter(|route| route.is_batched)
-    }
-
     pub(super) fn decode(&self, body: &[u8]) -> Result<(Call, Option<RequestId>), Problem> {
-        self.decode_members(Members::parse(body, self.members)?)
+        self.decode_members(Members::parse(body, self.body.fields())?)
     }
 
     /// Returns the route's name in a batch.
@@ -222,12 +115,12 @@ impl Check {
 impl OwnedLimit {
     fn decode(members: &mut Members) -> Result<OwnedLimit, Problem> {
         let (policy, key) = policy_and_key(members)?;
-        let cost = members.number("cost", 0..=UNITS)?.unwrap_or(1);
+        let cost = members.number("cost")?.unwrap_or(1);
         let options = LimitOptions {
-            limit: members.number("limit", 0..=UNITS)?,
-            window: window(members)?.map(|window| Micros(window.as_micros() as i64)),
+            limit: members.number("limit")?,
+            window: members.millis("window_ms")?.map(|window| Micros(window.as_micros() as i64)),
             floor: members.optional("leave").map(floor).transpose()?.unwrap_or_default(),
-            is_fixed: members.optional("fixed").map(Member::bool).transpose()?.unwrap_or_default(),
+            is_fixed: members.flag("fixed")?,
         };
         Ok(OwnedLimit { policy, key, cost, options })
     }
@@ -237,13 +130,13 @@ impl OwnedLimit {
     }
 }
 
-fn refund(body: &mut Members) -> Result<Call, Problem> {
-    let Some(check) = body.optional("check") else { return handle(body).map(Call::Refund) };
+pub(super) fn refund(body: &mut Members) -> Result<Call, Problem> {
+    let Some(check) = body.optional("check") else { return body.text("handle").map(Call::Refund) };
     if body.optional("handle").is_some() {
         return Err(Problem::malformed("the refund has both `handle` and `check`; send one of them"));
     }
-    let mut check = check.object(CHECK_MEMBERS)?;
-    if check.optional("refundable").map(Member::bool).transpose()? == Some(true) {
+    let mut check = check.object()?;
+    if check.flag("refundable")? {
         return Err(Problem::malformed(
             "a `refundable` check is refunded by its `handle`; repeat the check to get that",
         ));
@@ -253,43 +146,37 @@ fn refund(body: &mut Members) -> Result<Call, Problem> {
     Ok(Call::RefundCheck(Box::new((decode_check(&mut check, Kind::Check)?, request))))
 }
 
-fn decide(body: &mut Members, kind: Kind) -> Result<Call, Problem> {
+pub(super) fn decide(body: &mut Members, kind: Kind) -> Result<Call, Problem> {
     decode_check(body, kind).map(Call::Decide)
 }
 
 fn decode_check(body: &mut Members, kind: Kind) -> Result<Check, Problem> {
-    let max_delay = body.number("max_delay_ms", 0..=caps::DELAY_MS)?.map(Duration::from_millis);
+    let max_delay = body.millis("max_delay_ms")?;
     let limits = match body.optional("limits") {
         None => vec![OwnedLimit::decode(body)?],
         Some(limits) => {
-            let members = if matches!(kind, Kind::Reserve { .. }) { RESERVED_MEMBERS } else { LIMIT_MEMBERS };
-            if let Some(name) = members.iter().find(|name| body.optional(name).is_some()) {
+            if let Some(name) =
+                limits.fields().iter().map(|field| field.name).find(|name| body.optional(name).is_some())
+            {
                 let text = format!("`{name}` cannot stand beside `limits`; put it into the elements of `limits`");
                 return Err(Problem::malformed(text));
             }
-            let decode = |element: Member| OwnedLimit::decode(&mut element.object(members)?);
-            limits.array(LIMITS_PER_CHECK)?.map(decode).collect::<Result<_, _>>()?
+            let decode = |element: Member| OwnedLimit::decode(&mut element.object()?);
+            limits.array()?.map(decode).collect::<Result<_, _>>()?
         }
     };
     Ok(Check { kind, max_delay, limits })
 }
 
-fn settle(body: &mut Members) -> Result<Call, Problem> {
-    let (handle, actual) = (handle(body)?, body.required("actual")?);
+pub(super) fn settle(body: &mut Members) -> Result<Call, Problem> {
+    let (handle, actual) = (body.text("handle")?, body.required("actual")?);
     if actual.is_object() {
-        let amounts =
-            actual.entries(LIMITS_PER_CHECK)?.map(|(policy, amount)| Ok((policy, amount.integer(0..=UNITS)?)));
+        let amounts = actual.entries()?.map(|(policy, amount)| Ok((policy, amount.integer::<u64>()?)));
         return Ok(Call::Settle { handle, actual: Amounts::named(amounts.collect::<Result<Vec<_>, Problem>>()?) });
     }
-    let amounts = if actual.is_array() { actual.array(LIMITS_PER_CHECK)?.collect() } else { vec![actual] };
-    let actual = amounts.into_iter().map(|amount| amount.integer(0..=UNITS)).collect::<Result<Vec<_>, _>>()?;
+    let amounts = if actual.is_array() { actual.array()?.collect() } else { vec![actual] };
+    let actual = amounts.into_iter().map(Member::integer).collect::<Result<Vec<u64>, _>>()?;
     Ok(Call::Settle { handle, actual: Amounts::list(&actual) })
-}
-
-fn adjust(body: &mut Members) -> Result<Call, Problem> {
-    let (policy, key) = policy_and_key(body)?;
-    let units = body.required("units")?.integer(-UNITS.cast_signed()..=UNITS.cast_signed())?;
-    Ok(Call::Adjust { policy, key, units, window: window(body)? })
 }
 
 fn floor(member: Member) -> Result<Floor, Problem> {
@@ -299,18 +186,9 @@ fn floor(member: Member) -> Result<Floor, Problem> {
     let invalid = |_| {
         Problem::malformed(format!("`leave` must be an integer from 0 to {UNITS}, or a percentage such as \"30%\""))
     };
-    member.integer(0..=UNITS).map(Floor::from).map_err(invalid)
-}
-
-fn window(members: &mut Members) -> Result<Option<Duration>, Problem> {
-    Ok(members.number("window_ms", 1..=caps::WINDOW_MS)?.map(Duration::from_millis))
+    member.integer::<u64>().map(Floor::from).map_err(invalid)
 }
 
 pub(super) fn policy_and_key(members: &mut Members) -> Result<(String, String), Problem> {
-    let policy = members.required("policy")?.word(POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION)?;
-    Ok((policy, members.required("key")?.text(KEY_BYTES)?))
-}
-
-fn handle(body: &mut Members) -> Result<String, Problem> {
-    body.required("handle")?.word(caps::HANDLE_BYTES, "-_")
+    Ok((members.text("policy")?, members.text("key")?))
 }

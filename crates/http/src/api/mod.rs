@@ -18,11 +18,14 @@ mod callers;
 mod caps;
 mod cluster;
 mod execute;
+mod fields;
 mod json;
 mod options;
 mod problem;
 mod request;
 mod response;
+mod routes;
+mod schema;
 #[cfg(test)]
 mod tests;
 mod times;
@@ -36,13 +39,15 @@ use axum::response::Response;
 use axum::routing::{any, get, post};
 use http::header::CONTENT_TYPE;
 
-use self::call::{ROUTES, Route};
+use self::call::Route;
 use self::cluster::Remote;
 use self::execute::{Executor, RequestContext};
 pub use self::options::{Options, SetupError};
 use self::problem::{Code, Problem};
 use self::request::read_body;
+use self::routes::ROUTES;
 
+/// Generated from [`ROUTES`] and from `openapi.base.json`, which is written by hand and describes the responses.
 const OPENAPI: &str = include_str!("openapi.json");
 
 /// The HTTP API of one cluster. Clones share their connections.

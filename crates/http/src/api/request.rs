@@ -57,15 +57,12 @@ impl RequestId {
     }
 
     pub(super) fn decode(body: &mut Members) -> Result<Option<RequestId>, Problem> {
-        let ttl = body.number("request_ttl_ms", caps::REQUEST_TTL_MS)?.map(Duration::from_millis);
+        let ttl = body.millis("request_ttl_ms")?;
         let retry = body.optional("retry").map(Member::bool).transpose()?;
         match body.optional("request_id") {
-            Some(id) => Ok(Some(RequestId {
-                id: id.text(caps::IDEMPOTENCY_KEY_BYTES)?,
-                ttl,
-                is_retry: retry == Some(true),
-                is_attempt_only: false,
-            })),
+            Some(id) => {
+                Ok(Some(RequestId { id: id.text()?, ttl, is_retry: retry == Some(true), is_attempt_only: false }))
+            }
             None if ttl.is_none() && retry.is_none() => Ok(None),
             None => Err(Problem::malformed("`request_ttl_ms` and `retry` need a `request_id`")),
         }

@@ -6,8 +6,40 @@ use jiff::Timestamp;
 use quorate_core::{Anchor, ChangeTime, Expiry, InvalidAnchor, Stamp};
 use serde_json::{Value, json};
 
+use super::schema::{Schema, Type};
+
 /// The years 1973 to 5138. A smaller number is a duration or a date's digits, and a larger one has another unit.
-const UNIX_SECONDS: Range<f64> = 1e8..1e11;
+pub(super) const UNIX_SECONDS: Range<f64> = 1e8..1e11;
+
+/// Matches a date in the years 1900 to 9998, with an optional time, offset and zone.
+const ANCHOR_PATTERN: &str = concat!(
+    r"^((19[0-9]{2}|[2-8][0-9]{3}|9[0-8][0-9]{2}|99[0-8][0-9]|999[0-8])-",
+    r"((0[1-9]|1[0-2])-(0[1-9]|1[0-9]|2[0-8])|(0[13-9]|1[0-2])-(29|30)|(0[13578]|1[02])-31)|",
+    r"((19|[2-9][0-9])(0[48]|[2468][048]|[13579][26])|([2468][048]|[3579][26])00)-02-29)",
+    r"([Tt ]([01][0-9]|2[0-3]):[0-5][0-9](:[0-5][0-9](\.[0-9]{1,9})?)?",
+    r"( UTC|([Zz]|[+-]([01][0-9]|2[0-3])(:?[0-5][0-9])?)(\[[A-Z][A-Za-z_]*(/[A-Z][A-Za-z0-9_+-]*){0,2}\])?)?)?$",
+);
+/// An offset can move the first or last day out of those years.
+const ANCHOR_TEXT: Schema = Schema::parsed(ANCHOR_PATTERN)
+    .named("Anchor")
+    .about(
+        "The time from which periods repeat: a date, or a date and time as in RFC 3339. Without an offset it is in the \
+         policy's time zone.",
+    )
+    .with(
+        r#"{"minLength": 10, "maxLength": 64, "not": {"pattern": "^(1900-01-01.[0-9:.]+[+]|9998-12-31.[0-9:.]+-)"}}"#,
+    );
+const DATE_TIME: Schema = Schema::of(Type::DateTime);
+const SECONDS: Schema =
+    Schema::of(Type::UnixSeconds).named("UnixSeconds").about("Seconds since the Unix epoch. Milliseconds are refused.");
+
+/// The input of [`anchor`].
+pub(super) const ANCHOR: Schema = Schema::of(Type::Time(&[ANCHOR_TEXT, SECONDS]));
+/// The input of [`instant`].
+pub(super) const INSTANT: Schema = Schema::of(Type::Time(&[DATE_TIME, SECONDS]));
+/// The input of [`change_time`] and [`expiry`].
+pub(super) const INSTANT_OR_PERIOD_END: Schema =
+    Schema::of(Type::Time(&[Schema::of(Type::PeriodEnd), DATE_TIME, SECONDS]));
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BadTime {

@@ -217,3 +217,30 @@ async fn decision_has_the_balance_and_the_reason() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn reservation_is_settled_in_each_form_and_usage_is_adjusted() {
+    let (_, api) = start();
+    for (actual, used) in [(json!(2), 2), (json!([3]), 5), (json!({ "open": 4 }), 9)] {
+        let reserved = post(&api, "/v1/reserve", &[], json!({ "policy": "open", "key": "k", "cost": 20 })).await;
+        let settlement = json!({ "handle": reserved.body["handle"], "actual": actual });
+        assert_eq!(post(&api, "/v1/settle", &[], settlement).await.body["used"], used);
+    }
+    let adjusted = post(&api, "/v1/adjust", &[], json!({ "policy": "open", "key": "k", "units": -8 })).await;
+    assert_eq!(adjusted.body["used"], 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn permit_is_renewed_and_released() {
+    let (_, api) = start();
+    let taken = post(&api, "/v1/permits/take", &[], json!({ "policy": "exports", "key": "k" })).await;
+    let renewed = post(&api, "/v1/permits/renew", &[], json!({ "handle": taken.body["handle"] })).await;
+    let released = post(&api, "/v1/permits/release", &[], json!({ "handle": renewed.body["handle"] })).await;
+    assert_eq!(released.body, json!({ "released": true }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn denial_has_the_problem_type_of_its_draft() {
+    let (_, api) = start_with(&Options { dialects: vec![Dialect::Draft10], ..Options::new(Vec::new()) });
+    assert_eq!(check_as(&api, "good", "wallet").await.body["violated-policies"], json!(["wallet"]));
+}

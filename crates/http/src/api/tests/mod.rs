@@ -1,6 +1,7 @@
-//! Tests of the HTTP API on the fake cluster. It has no `Limits` service, so keys and handles are tested on processes.
+//! Tests of the HTTP API on the fake cluster. [`send`] validates each response against the OpenAPI document.
 
 mod batches;
+mod billing;
 mod callers;
 mod checks;
 mod openapi;
@@ -56,6 +57,23 @@ limit = 0
 window = "1h"
 record_usage = true
 credits = true
+
+[[policy]]
+name = "exports"
+algorithm = "concurrency"
+limit = 1
+ttl = "30s"
+
+[[policy]]
+name = "monthly"
+algorithm = "fixed_window"
+limit = 10
+calendar = "month"
+record_usage = true
+
+[[plan]]
+name = "pro"
+limits.monthly = { limit = 100 }
 "#;
 
 /// The detail of every call of a caller without a client.
@@ -76,7 +94,7 @@ impl Cluster for Fake {
     }
 
     fn admin(&self, _: Option<&str>) -> Result<quorate_client::admin::Admin, Problem> {
-        Err(Problem::new(Code::Unsupported, UNARY))
+        Ok(self.nodes.admin())
     }
 
     fn verify<'a>(&'a self, token: Option<&'a str>) -> BoxFuture<'a, Result<Rights, Problem>> {
@@ -134,9 +152,12 @@ impl Answer {
 }
 
 async fn send(api: &Api, request: Request<Body>) -> Answer {
+    let path = request.uri().path().to_owned();
     let (parts, body) = api.router().oneshot(request).await.unwrap().into_parts();
     let body = serde_json::from_slice(&body.collect().await.unwrap().to_bytes()).unwrap();
-    Answer { status: parts.status.as_u16(), headers: parts.headers, body }
+    let answer = Answer { status: parts.status.as_u16(), headers: parts.headers, body };
+    openapi::assert_documented(&path, &answer);
+    answer
 }
 
 async fn post(api: &Api, path: &str, headers: &[(&str, &str)], body: impl ToString) -> Answer {

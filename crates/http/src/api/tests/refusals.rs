@@ -102,3 +102,9 @@ async fn wrong_route_or_method_gets_problem_details() {
     let answer = send(&api, Request::get("/v1/check").body(Body::empty()).unwrap()).await;
     assert_eq!((answer.outcome(), answer.headers["allow"].to_str().unwrap()), ((405, "method_not_allowed"), "POST"));
 }
+
+#[tokio::test]
+async fn request_id_excludes_an_idempotency_key() {
+    let body = json!({ "policy": "api", "key": "alice", "request_id": "r" });
+    assert_eq!(post(&start().1, "/v1/check", &[("idempotency-key", "k")], body).await.outcome(), (400, "malformed"));
+}

@@ -1,0 +1,104 @@
+//! The routes under `/v1/credits/`.
+
+use quorate_core::CreditChange;
+use quorate_core::caps::{LOT_ID_BYTES, UNITS};
+
+use super::{BillingCall, PAGE, call};
+use crate::api::call::{Route, policy_and_key};
+use crate::api::fields::{KEY, POLICY, POLICY_AND_KEY};
+use crate::api::json::Member;
+use crate::api::schema::{Field, IdempotencyKey, Operation, Schema, Success, optional, required};
+use crate::api::{caps, times};
+
+const LOT_ID: Field = required(
+    "id",
+    Schema::text(LOT_ID_BYTES)
+        .named("LotId")
+        .about("Names a lot within its policy and key, in at most 256 bytes of UTF-8."),
+);
+const LOT_UNITS: Field = required("units", Schema::integer(1, UNITS).about("The size of the lot."));
+const EXPIRES: Field = optional(
+    "expires",
+    times::INSTANT_OR_PERIOD_END.about("An instant, or the end of the key's running window. Default: never."),
+);
+const BELOW: Field =
+    optional("below", Schema::integer(-caps::BALANCE, caps::BALANCE.unsigned_abs()).about("List only lower balances."));
+
+pub(in crate::api) const ADD_CREDITS: Route = Route {
+    path: "/v1/credits/add",
+    is_batched: false,
+    operation: Operation {
+        id: "addCredits",
+        summary: "Add a lot of credits to a key",
+        description: "The policy must have credits. A repeat of the ID changes nothing, and is refused if its units \
+                      differ. Needs the role billing or operator, and cluster version 6.",
+        example: r#"{"policy": "wallet", "key": "acme", "id": "order-17", "units": 1000}"#,
+        idempotency_key: IdempotencyKey::Unused,
+        success: Success::new("Credited", "The key knows the ID."),
+    },
+    body: Schema::object("AddCreditsRequest", &[POLICY, KEY, LOT_ID, LOT_UNITS, EXPIRES]),
+    decode: |body| {
+        let (policy, key) = policy_and_key(body)?;
+        let id = body.text("id")?;
+        let mut change = CreditChange::add(key, id, body.required("units")?.integer()?);
+        if let Some(expires) = body.optional("expires") {
+            change.expiry = expires.time(times::expiry)?;
+        }
+        call(BillingCall::ChangeCredits { policy, change })
+    },
+};
+
+pub(in crate::api) const VOID_CREDITS: Route = Route {
+    path: "/v1/credits/void",
+    is_batched: false,
+    operation: Operation {
+        id: "voidCredits",
+        summary: "End a lot of credits",
+        description: "It is safe to repeat. If the ID is unknown, a later add of it does nothing. Needs the role \
+                      billing or operator, and cluster version 6.",
+        example: r#"{"policy": "wallet", "key": "acme", "id": "order-17"}"#,
+        idempotency_key: IdempotencyKey::Unused,
+        success: Success::new("Credited", "The lot has ended."),
+    },
+    body: Schema::object("VoidCreditsRequest", &[POLICY, KEY, LOT_ID]),
+    decode: |body| {
+        let (policy, key) = policy_and_key(body)?;
+        let change = CreditChange::void(key, body.text("id")?);
+        call(BillingCall::ChangeCredits { policy, change })
+    },
+};
+
+pub(in crate::api) const GET_CREDITS: Route = Route {
+    path: "/v1/credits/get",
+    is_batched: false,
+    operation: Operation {
+        id: "getCredits",
+        summary: "Read one key's balance and lots",
+        description: "Needs the role billing, viewer or operator.",
+        example: r#"{"policy": "wallet", "key": "acme"}"#,
+        idempotency_key: IdempotencyKey::Unused,
+        success: Success::new("KeyCredits", "The balance and the lots."),
+    },
+    body: POLICY_AND_KEY,
+    decode: |body| policy_and_key(body).and_then(|(policy, key)| call(BillingCall::GetCredits { policy, key })),
+};
+
+pub(in crate::api) const LIST_CREDITS: Route = Route {
+    path: "/v1/credits/list",
+    is_batched: false,
+    operation: Operation {
+        id: "listCredits",
+        summary: "List balances",
+        description: "Lists the keys with a debt, or with a lot whose ID is still kept. Needs the role billing, viewer \
+                      or operator.",
+        example: r#"{"policy": "wallet", "below": 100}"#,
+        idempotency_key: IdempotencyKey::Unused,
+        success: Success::new("Balances", "One page."),
+    },
+    body: Schema::object("BalancesRequest", &[POLICY, BELOW, PAGE]),
+    decode: |body| {
+        let policy = body.text("policy")?;
+        let below = body.optional("below").map(Member::integer).transpose()?;
+        call(BillingCall::ListCredits { policy, below, page: body.optional_text("page")? })
+    },
+};
