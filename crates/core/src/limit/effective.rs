@@ -251,12 +251,14 @@ impl<'a> EffectiveLimit<'a> {
         }
         let algorithm = self.algorithm(state);
         let window = self.window_of_new_log(state, &algorithm, t);
+        let total = self.debug_total(state, t);
         let mark = state.usage_mut().charge(&algorithm, t, cost, position, expires);
         if let Some(window) = window.filter(|_| cost > Cost::ZERO) {
             state.usage_mut().log().set_window(window);
         }
         self.spend_credits(state, t, cost.get());
         self.count(state, t, cost.get() as i64, Some(position));
+        self.debug_assert_total(state, t, total, cost.get() as i64);
         mark
     }
 
@@ -278,6 +280,7 @@ impl<'a> EffectiveLimit<'a> {
         let algorithm = self.algorithm(state);
         let before = state.usage().recovered_at(&algorithm);
         let window = self.window_of_new_log(state, &algorithm, t);
+        let total = self.debug_total(state, t);
         state.usage_mut().adjust(&algorithm, t, units);
         if let Some(window) = window.filter(|_| units > 0) {
             state.usage_mut().log().set_window(window);
@@ -285,6 +288,7 @@ impl<'a> EffectiveLimit<'a> {
         let paid_at = self.takes_credits(state).then_some(t);
         self.correct_credits(state, t, units, paid_at);
         self.count(state, t, units, None);
+        self.debug_assert_total(state, t, total, units);
         // A later refund may take the last units while other charges remain. A reset must still void those.
         let may_end_early =
             units < 0 && t < before && (algorithm.is_first_use() || self.version >= ShardVersion::KEPT_BOUNDARIES);

@@ -31,6 +31,25 @@ impl EffectiveLimit<'_> {
         }
     }
 
+    /// Returns the units of the running total, if there is one and the build has debug assertions.
+    #[inline]
+    pub(super) fn debug_total(&self, state: &State, t: Stamp) -> Option<u64> {
+        (cfg!(debug_assertions) && self.policy.record_usage && state.running().is_some()).then(|| {
+            let (total, algorithm) = self.total(state);
+            total.used_units(&algorithm, t)
+        })
+    }
+
+    /// Asserts that the running total has changed by `units` since it was `before`. Its credits may limit a decrease.
+    #[inline]
+    pub(super) fn debug_assert_total(&self, state: &State, t: Stamp, before: Option<u64>, units: i64) {
+        if let (Some(before), Some(after)) = (before, self.debug_total(state, t)) {
+            let expected = before.saturating_add_signed(units);
+            let is_limited = units < 0 && expected < after && expected < state.spent_credits();
+            debug_assert!(after == expected || is_limited, "a change by {units} took a total from {before} to {after}");
+        }
+    }
+
     /// Returns whether an override that has an end changes the window of a recorded key.
     pub(super) fn sets_aside(&self, state: &State) -> bool {
         if crate::planted!(ShortOverrideEndsTotal) {
@@ -127,6 +146,8 @@ impl EffectiveLimit<'_> {
             usual(state.usage_mut());
             return true;
         }
+        // Whether the total has any other charge that is lowered is up to `usual`.
+        let before = if has_charge || units > 0 { self.debug_total(state, t) } else { None };
         let is_changed = match (&running.aside, has_charge) {
             (None, false) => usual(state.usage_mut()),
             (None, true) => {
@@ -147,6 +168,7 @@ impl EffectiveLimit<'_> {
         if is_changed {
             self.correct_credits(state, t, units, paid_at);
             self.count(state, t, units, None);
+            self.debug_assert_total(state, t, before, units);
         }
         is_changed
     }
@@ -207,7 +229,7 @@ impl EffectiveLimit<'_> {
             *state.usage_mut() = total.migrate(&old, &self.algorithm(state), t);
             state.void_charges_so_far(t);
         }
-        debug_assert_eq!(self.window_at(state, t).map(|it| it.used), Some(units), "a change has altered a total");
+        self.debug_assert_total(state, t, Some(units), 0);
     }
 }
 

@@ -208,6 +208,18 @@ impl Wallet {
         self.closed.iter().map(|closed| &closed.account).chain([&self.running])
     }
 
+    /// Returns the units left in all lots less all debts, and the credits of the totals that are not final. Only assertions
+    /// need them, so other builds get zeros.
+    fn sums(&self) -> (i128, i128) {
+        if !cfg!(debug_assertions) {
+            return (0, 0);
+        }
+        let owed: i128 = self.accounts().map(|account| i128::from(account.owed)).sum();
+        let left: i128 = self.lots.iter().map(|lot| i128::from(lot.left)).sum();
+        let drawn: i128 = self.lots.iter().flat_map(|lot| &lot.draws).map(|draw| i128::from(draw.units)).sum();
+        (left - owed - i128::from(self.final_debt), drawn + owed)
+    }
+
     /// Returns the reason why the wallet cannot take another ID, if there is one.
     pub(crate) fn refusal(&self, adds_units: bool, t: Stamp) -> Option<&'static str> {
         if self.lots.len() >= caps::LOT_IDS {
@@ -219,8 +231,10 @@ impl Wallet {
 
     /// Adds a lot with a new ID.
     pub(crate) fn add(&mut self, id: &str, units: u64, expires: Stamp, t: Stamp) {
+        let (left, spent) = self.sums();
         self.insert(Lot::new(id, units, expires, t));
         self.pay_debts(t);
+        debug_assert_eq!(self.sums(), (left + i128::from(units), spent), "a lot must add exactly its units");
     }
 
     fn insert(&mut self, lot: Lot) {
@@ -258,8 +272,11 @@ impl Wallet {
 
     /// Takes `units` for the running total, which owes what the lots lack.
     pub(super) fn spend(&mut self, units: u64, t: Stamp) {
-        self.running.owed = self.running.owed.saturating_add(units);
+        let (left, spent) = self.sums();
+        let units = units.min(u64::MAX - self.running.owed);
+        self.running.owed += units;
         self.pay_debts(t);
+        debug_assert_eq!(self.sums(), (left - i128::from(units), spent + i128::from(units)), "units must only move");
     }
 
     fn pay_debts(&mut self, t: Stamp) {
@@ -277,6 +294,7 @@ impl Wallet {
 
     /// Undoes up to `units` of the credits of the total at the index `closed`, or else of the running one. Returns how many.
     pub(super) fn give_back(&mut self, closed: Option<usize>, units: u64, charged_at: Stamp, t: Stamp) -> u64 {
+        let (left, spent) = self.sums();
         let account = match closed {
             Some(at) => &mut self.closed[at].account,
             None => &mut self.running,
@@ -306,6 +324,10 @@ impl Wallet {
             }
         }
         self.pay_debts(t);
+        if !crate::planted!(ReturnToEndedLotVanishes) {
+            let moved = i128::from(units - rest);
+            debug_assert_eq!(self.sums(), (left + moved, spent - moved), "units must only move");
+        }
         units - rest
     }
 
@@ -315,13 +337,16 @@ impl Wallet {
             if crate::planted!(PeriodEndForgivesDebt) {
                 self.running.owed = 0;
             }
+            let before = self.sums();
             push(&mut self.closed, ClosedTotal { account: self.running, charges, end, was_reset });
             self.running = Account { number: self.running.number.wrapping_add(1), owed: 0 };
+            debug_assert_eq!(self.sums(), before, "a closed total must keep its credits");
         }
     }
 
     /// Drops the totals that are final at `t`, and the IDs that have been kept long enough.
     pub(super) fn tidy(&mut self, ended: &[EndedWindow], final_after: Micros, t: Stamp) {
+        let (left, _) = self.sums();
         let mut count = self.closed.len();
         retain(&mut self.closed, |closed| {
             let stays = match closed.was_reset {
@@ -337,6 +362,7 @@ impl Wallet {
             }
             stays
         });
+        debug_assert!(self.sums().0 == left || self.final_debt == u64::MAX, "a final total must leave its debt");
         self.lots.retain(|lot| t < lot.forget_at());
         self.lots.shrink_to_fit();
     }
