@@ -176,6 +176,12 @@ impl Answer {
         if let Answer::Decision(decision) = self { decision.limits.first().map(LimitAnswer::used) } else { None }
     }
 
+    /// Returns whether the command found something to undo, such as a block or an override.
+    #[doc(hidden)]
+    pub fn was_present(&self) -> bool {
+        matches!(self, Answer::Undone(1..))
+    }
+
     /// Returns whether the command was refused because a split has moved one of its keys.
     #[doc(hidden)]
     pub fn is_moved(&self) -> bool {

@@ -15,7 +15,7 @@ use crate::caps;
 use crate::digest::{Hash, Part};
 use crate::ids::Position;
 use crate::policy::{AlgorithmDef, Override, PolicyDef};
-use crate::units::Stamp;
+use crate::units::{Micros, Stamp};
 use crate::version::ShardVersion;
 
 /// A key's usage with its annotations.
@@ -95,37 +95,30 @@ impl StateWithMetadata {
         t: Stamp,
         void: VoidBefore,
     ) {
-        let (old, noted_until) = (self.algorithm(base), self.noted_until());
+        let old = self.algorithm(base);
         self.overridden = value;
-        self.change_numbers(&old, &self.algorithm(base), t, void);
-        if version >= ShardVersion::KEPT_BOUNDARIES {
-            self.keep_void(base, noted_until);
-            self.keep_void_for(base, old.size(), t);
-        }
+        let keep_for = (version >= ShardVersion::KEPT_BOUNDARIES).then(|| base.refundable_for(old.size()));
+        self.change_numbers((&old, &self.algorithm(base)), t, void, keep_for);
     }
 
     /// Returns the latest time until which the annotations expect a refund of an earlier charge.
-    pub(crate) fn noted_until(&self) -> Stamp {
+    fn noted_until(&self) -> Stamp {
         self.void.unwrap_or_default().keep_until.max(self.refundable_until)
-    }
-
-    /// Keeps a token bucket's boundary of void charges at least `until` that time. A charge from under a larger capacity
-    /// outlasts those that the present numbers allow.
-    pub(crate) fn keep_void(&mut self, algorithm: &AlgorithmDef, until: Stamp) {
-        if let (AlgorithmDef::TokenBucket { .. }, Some(void)) = (algorithm, &mut self.void) {
-            void.keep_until = void.keep_until.max(until);
-        }
-    }
-
-    /// Keeps that boundary for as long as a charge of `units` at `t` lasts under `base`, the numbers that the key has when the
-    /// boundary is dropped.
-    pub(crate) fn keep_void_for(&mut self, base: &AlgorithmDef, units: u64, t: Stamp) {
-        self.keep_void(base, t.saturating_add(base.refundable_for(units)).min(Stamp(caps::LONGEST_US + 1)));
     }
 
     /// Migrates the usage from the key's `old` numbers to its `new` ones at `t`. If its window or rate changes, the
     /// charges before `void` become void.
-    pub(crate) fn change_numbers(&mut self, old: &AlgorithmDef, new: &AlgorithmDef, t: Stamp, void: VoidBefore) {
+    ///
+    /// A token bucket's charge from under a larger capacity outlasts those that the new numbers allow. With `keep_for`, its
+    /// boundary therefore stays at least that long, and as long as the annotations expected a refund before.
+    pub(crate) fn change_numbers(
+        &mut self,
+        (old, new): (&AlgorithmDef, &AlgorithmDef),
+        t: Stamp,
+        void: VoidBefore,
+        keep_for: Option<Micros>,
+    ) {
+        let noted_until = self.noted_until();
         let mut void = Some(void);
         if crate::planted!(OverrideKeepsRefunds) {
             void = self.void;
@@ -145,6 +138,9 @@ impl StateWithMetadata {
             let span = new.refundable_for(old.size().max(new.size())).max(caps::RESERVATION);
             let unrefundable_at = Stamp(t.0.saturating_add(span.0).min(caps::LONGEST_US + 1));
             void.keep_until = void.keep_until.max(unrefundable_at).max(recovered_at);
+            if let (AlgorithmDef::TokenBucket { .. }, Some(span)) = (new, keep_for) {
+                void.keep_until = void.keep_until.max(t.saturating_add(span)).max(noted_until);
+            }
         }
     }
 }

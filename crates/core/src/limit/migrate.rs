@@ -27,7 +27,7 @@ impl AlgorithmDef {
     }
 
     /// Returns an upper bound on the time for which a refund of `units` can have an effect after their charge.
-    pub(super) fn refundable_for(&self, units: u64) -> Micros {
+    pub(crate) fn refundable_for(&self, units: u64) -> Micros {
         let Some(rate) = self.rate() else {
             let window = self.calendar().map(|calendar| calendar.period().nominal_window()).or(self.window());
             return Micros(2 * window.unwrap_or_default().0);

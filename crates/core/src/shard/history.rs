@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::forfeit::default_state::DefaultState;
 use super::forfeit::generation::{NO_FORFEIT, PastGeneration};
-use super::forfeit::plan_history::{PLANNED_SINCE, PlanHistory, anchored};
+use super::forfeit::plan_history::{PlanHistory, anchored};
 use super::member::Member;
 use super::plan_codec::put_plan_history;
 use crate::codec::options::put_past_options;
@@ -126,8 +126,8 @@ impl PolicyHistory {
     /// Returns the log position before which the charges of a key with an assignment are void.
     pub(super) fn void_before_of(&self, member: &Member) -> Position {
         let of_plan = self.void_before_for(&member.assignment);
-        match self.plans.void_before.get(PLANNED_SINCE) {
-            Some(since) if member.void_before <= *since => of_plan,
+        match self.plans.planned_since {
+            Some(since) if member.void_before <= since => of_plan,
             _ => of_plan.max(member.void_before),
         }
     }
@@ -159,7 +159,7 @@ impl PolicyHistory {
         let affects_keys = self.has_keys();
         let gains_plans =
             version >= ShardVersion::KEPT_BOUNDARIES && !self.is_planned(before) && !after.plans.is_empty();
-        let planned_since = gains_plans.then_some(position).or(self.plans.void_before.get(PLANNED_SINCE).copied());
+        let planned_since = gains_plans.then_some(position).or(self.plans.planned_since);
         self.end_generation((before, after), t, NO_FORFEIT, version);
         self.default = DefaultState::new(self.default.at(t).clone().migrate(old, new, t), new);
         self.forfeited.migrate(new, t);
@@ -167,13 +167,11 @@ impl PolicyHistory {
             return affects_keys;
         }
         let of_policy = if old.has_same_pace(new) { self.void_before } else { position };
+        let mut plans = plans.peekable();
+        self.plans.planned_since = if affects_keys && plans.peek().is_some() { planned_since } else { None };
         let has_same_pace = |key: &Assignment| before.algorithm_for(key).has_same_pace(&after.algorithm_for(key));
         let boundary = |key: &Assignment| if has_same_pace(key) { self.void_before_for(key) } else { position };
         let mut boundaries = BTreeMap::new();
-        let mut plans = plans.peekable();
-        if let Some(since) = planned_since.filter(|_| affects_keys && plans.peek().is_some()) {
-            boundaries.insert(PLANNED_SINCE.into(), since);
-        }
         for plan in plans {
             let key = Assignment::new("", Arc::clone(plan));
             let of_plan = boundary(&key);

@@ -24,7 +24,7 @@ use crate::caps;
 use crate::digest::Hash;
 use crate::ids::{PolicyId, Position};
 use crate::limit::{EffectiveLimit, ForfeitedFraction, State};
-use crate::policy::{AlgorithmDef, Assignment, Override, PolicyDef, PolicyDefs, Portion};
+use crate::policy::{Assignment, Override, PolicyDef, PolicyDefs, Portion};
 use crate::units::Stamp;
 use crate::version::ShardVersion;
 
@@ -84,27 +84,12 @@ impl InstalledPolicies {
 
     /// Adds a policy's default state, and the units forfeited at the end of each past generation, from a snapshot taken
     /// at `t`. Returns `false` if they do not fit the policy.
-    pub(crate) fn restore_forfeits(
-        &mut self,
-        id: PolicyId,
-        default: Option<State>,
-        forfeited: &[u64],
-        t: Stamp,
-    ) -> bool {
+    pub(crate) fn restore_forfeits(&mut self, id: PolicyId, default: State, forfeited: &[u64], t: Stamp) -> bool {
         let Some(at) = self.find(id) else { return false };
-        let default = default.unwrap_or(State::NEW);
-        let algorithm = match (&self.policy(at).algorithm, &default) {
-            // Only a later section of the snapshot says that the policy's windows start at their first use.
-            (&AlgorithmDef::FixedWindow { limit, window }, State::FirstUse { .. }) => {
-                AlgorithmDef::FirstUseWindow { limit, window }
-            }
-            (algorithm, _) => algorithm.clone(),
-        };
-        let is_possible = default.is_possible_default(&algorithm, t);
         let history = &mut self.histories[at];
-        history.default = DefaultState::new(default, &algorithm);
+        history.default.start_restore(default);
         history.past.iter_mut().zip(forfeited).for_each(|(past, units)| past.forfeited = Portion::Units(*units));
-        is_possible && history.past.len() == forfeited.len() && history.past.iter().all(|past| past.until <= t)
+        history.past.len() == forfeited.len() && history.past.iter().all(|past| past.until <= t)
     }
 
     /// Adds the fractions, in parts per million, that were forfeited at the end of a policy's past generations, from a
@@ -410,6 +395,7 @@ impl InstalledPolicies {
 mod tests {
     use super::*;
     use crate::ids::PolicyVersion;
+    use crate::policy::AlgorithmDef;
     use crate::units::Micros;
 
     #[test]

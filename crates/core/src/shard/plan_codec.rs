@@ -10,6 +10,9 @@
 //! scoped       = count:uint  (patterns  as of:int  scheduled as of:int  transition?  active:byte)*           version 6
 //! ```
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use super::forfeit::generation::PastGeneration;
 use super::forfeit::plan_history::{MAX_EVENTS, PlanHistory};
 use super::member::Member;
@@ -33,9 +36,14 @@ const HAS_SCOPED: u8 = 2;
 const HAS_REVISION: u8 = 4;
 const IS_SYNCED: u8 = 8;
 
+/// The name under which [`PlanHistory::planned_since`] is stored among the plans. No plan's name contains a space.
+const PLANNED_SINCE: &str = "planned since";
+
 pub(super) fn put_plan_history(out: &mut Vec<u8>, history: &PlanHistory) {
-    put_uint(out, history.void_before.len() as u64);
-    for (plan, position) in &history.void_before {
+    let mut boundaries = history.void_before.clone();
+    boundaries.extend(history.planned_since.map(|since| (Arc::<str>::from(PLANNED_SINCE), since)));
+    put_uint(out, boundaries.len() as u64);
+    for (plan, position) in &boundaries {
         put_text(out, plan);
         put_position(out, *position);
     }
@@ -54,13 +62,15 @@ pub(super) fn put_plan_history(out: &mut Vec<u8>, history: &PlanHistory) {
 
 pub(super) fn get_plan_history(from: &mut Reader<'_>) -> Result<PlanHistory, DecodeError> {
     let boundary = |from: &mut Reader<'_>| Ok((from.text("a plan")?.into(), get_position(from)?));
-    let void_before = (0..from.count(3)?).map(|_| boundary(from)).collect::<Result<_, DecodeError>>()?;
+    let mut void_before: BTreeMap<Arc<str>, _> =
+        (0..from.count(3)?).map(|_| boundary(from)).collect::<Result<_, DecodeError>>()?;
+    let planned_since = void_before.remove(PLANNED_SINCE);
     let (recovered_at, initial, count) = (Stamp(from.int()?), get_state(from)?, from.count(5)?);
     if count > MAX_EVENTS {
         return Err(DecodeError::OutOfBounds("the length of a plan history"));
     }
     let events = (0..count).map(|_| get_event(from)).collect::<Result<_, _>>()?;
-    Ok(PlanHistory { void_before, initial, events, recovered_at })
+    Ok(PlanHistory { void_before, planned_since, initial, events, recovered_at })
 }
 
 fn get_event(from: &mut Reader<'_>) -> Result<PastGeneration, DecodeError> {

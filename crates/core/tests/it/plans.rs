@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_core::policy::file;
 use quorate_core::*;
-use quorate_law::log_generator::replacement;
+use quorate_law::log_generator::{replacement, snapshot};
 use quorate_law::random::Random;
 use quorate_law::subject::{assign, fingerprint, key_text};
 use quorate_law::{Key, Rule};
@@ -84,11 +84,15 @@ fn ended_windows_keep_their_plan_and_limit_for_forty_days() {
 
 #[test]
 fn plan_that_starts_to_name_a_calendar_voids_the_charges_of_its_anchored_keys() {
-    const DAILY: &str = "policy = [{ name = 'p', algorithm = 'fixed_window', limit = 10, calendar = 'day' }]\n";
-    let mut fixture = with_policies(DAILY);
+    const DAILY: &str = "policy = [
+        { name = 'p', algorithm = 'fixed_window', limit = 10, calendar = 'day' },
+        { name = 'q', algorithm = 'fixed_window', limit = 10, window = '1m' },
+    ]\n";
+    let mut fixture = with_policies(&format!("{DAILY}plan = [{{ name = 'pro', limits.q = {{}} }}]"));
     let noon = Some("1970-01-01T12:00:00Z".parse().unwrap());
     for (key, anchor) in [(0, noon), (1, None)] {
-        fixture.operate(assign(key, Some(Assignment::new(key_text(key), "pro").with_anchor(anchor)), false));
+        let assignment = Assignment::new(key_text(key), "pro").with_anchor(anchor);
+        assert_eq!(fixture.operate(assign(key, Some(assignment), false)), Answer::Undone(1));
     }
     // The first key's charge lies in the window that its anchor will give it, but has ended by then.
     let grants = [(0, DAY - MINUTE), (1, DAY + MINUTE)].map(|(key, now)| {
@@ -383,4 +387,61 @@ fn permit_that_is_renewed_long_after_a_downgrade_can_be_released() {
         assert_eq!(fixture.operate(ShardCommand::Renew { receipt: receipt.position(), charges }), Answer::Undone(1));
     }
     assert_eq!(refund(&mut fixture, receipt, 1), Answer::Undone(1));
+}
+
+/// Returns the FNV-1a hash of the shard's snapshot. The tests that use it expect the bytes that release 0.5.0 writes.
+fn snapshot_hash(fixture: &Fixture) -> u64 {
+    let add = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    snapshot(&fixture.shard).into_iter().fold(0xcbf2_9ce4_8422_2325, add)
+}
+
+#[test]
+fn position_of_a_first_plan_is_stored_as_released() {
+    let file = |policy: &str| {
+        format!(
+            "policy = [{{ name = 'p', {WINDOW} }}, {{ name = 'q', {WINDOW} }}]
+            plan = [{{ name = 'free', limits.{policy}.window = '1h' }}, {{ name = 'pro', limits.{policy}.window = '1s' }}]"
+        )
+    };
+    let mut fixture = Fixture::at(ShardVersion::CREDITS, &[WINDOW]);
+    install(&mut fixture, &file("q"));
+    charge(&mut fixture, 0, 4);
+    // The position's entry lies between those of the two plans.
+    join(&mut fixture, 0, "free");
+    join(&mut fixture, 1, "pro");
+    install(&mut fixture, &file("p"));
+    assert!(String::from_utf8_lossy(&snapshot(&fixture.shard)).contains("planned since"));
+    assert_eq!(snapshot_hash(&fixture), 4221802653980793741);
+}
+
+#[test]
+fn boundary_of_a_bucket_is_stored_as_released_up_to_the_end_of_time() {
+    let hash = |version, now, last_plan: Option<&str>| {
+        let mut fixture = Fixture::at(version, &[WINDOW]);
+        fixture.now = now;
+        install(
+            &mut fixture,
+            "policy = [{ name = 'p', algorithm = 'token_bucket', capacity = 1000, refill = '1/d' }]
+            plan = [
+                { name = 'slow', limits.p = { capacity = 10, refill = '2/d' } },
+                { name = 'fast', limits.p = { capacity = 10, refill = '10/s' } },
+            ]",
+        );
+        charge(&mut fixture, 0, 1_000);
+        join(&mut fixture, 0, "slow");
+        fixture.operate(assign(0, last_plan.map(|plan| Assignment::new(key_text(0), plan)), false));
+        snapshot_hash(&fixture)
+    };
+    let hashes = [ShardVersion::SHARES, ShardVersion::SUBSCRIPTIONS, ShardVersion::CREDITS].map(|version| {
+        [(0, None), (0, Some("fast")), (caps::LONGEST_US - 9 * DAY, Some("fast"))]
+            .map(|(now, plan)| hash(version, now, plan))
+    });
+    assert_eq!(
+        hashes,
+        [
+            [845680827157108013, 9582119478809000737, 14449433010617748575],
+            [8873097657013416245, 968266707867797539, 13761724632831706359],
+            [8685389141323933719, 14202882133710268208, 1399951730365312368]
+        ]
+    );
 }

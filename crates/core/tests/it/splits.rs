@@ -4,9 +4,11 @@ use std::ops::Range;
 
 use quorate_core::*;
 use quorate_law::log_generator::{fingerprint, snapshot};
+use quorate_law::subject::{assign, key_text};
 
 use crate::fixture::*;
 use crate::idempotency::keyed_check;
+use crate::plans::with_policies;
 
 const CHILD: ShardId = ShardId(2);
 /// The first key of the child.
@@ -283,6 +285,29 @@ fn sweep_of_a_large_shard_has_a_bounded_pace_from_version_6_on() {
         assert_eq!(KEYS - tick_at(SWEEP_START).0, visits, "{policy} at {version}");
         let is_swept = (1..=50).any(|tenths| tick_at(SWEEP_START + tenths * SECOND / 10) == (0, false));
         assert!(is_swept, "{policy} at {version}");
+    }
+}
+
+#[test]
+fn members_slow_the_sweep_after_a_split() {
+    const KEYS: u64 = 12_000;
+    const PLAN: &str = "plan = [{ name = 'pro', limits.p = {} }]";
+    // A visit takes 4 µs, and 16 µs more if there are as many members as keys. An entry earns at most 100 ms.
+    for (members, visits) in [(6_000, 8_336), (12_000, 5_003)] {
+        let mut parent = with_policies(&format!("policy = [{{ name = 'p', {DAILY} }}]\n{PLAN}"));
+        for first in (0..members).step_by(1_000) {
+            let join = |key| assign(key, Some(Assignment::new(key_text(key), "pro")), false);
+            let entry = parent.batch(CommandList::of((first..first + 1_000).map(join)));
+            assert!(apply_in_place(&mut parent, &entry).iter().all(|result| result.answer == Answer::Undone(1)));
+        }
+        for first in (AT..AT + KEYS).step_by(1_000) {
+            assert_eq!(granted(&mut parent, POLICY, first..first + 1_000).len(), 1_000);
+        }
+        split(&mut parent);
+        parent.now = SWEEP_START;
+        let tick = parent.batch(CommandList::of([ShardCommand::Tick]));
+        apply_in_place(&mut parent, &tick);
+        assert_eq!(KEYS - parent.shard.keys(), visits, "{members} members");
     }
 }
 

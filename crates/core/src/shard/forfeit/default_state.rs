@@ -23,6 +23,18 @@ impl DefaultState {
         }
     }
 
+    /// Takes `state` from a snapshot. It has no effect yet, because later sections can still change the algorithm.
+    pub(crate) fn start_restore(&mut self, state: State) {
+        self.state = state;
+    }
+
+    /// Puts that state in force. Returns `false` if it is impossible under the policy's `algorithm` at `t`.
+    pub(crate) fn finish_restore(&mut self, algorithm: &AlgorithmDef, t: Stamp) -> bool {
+        let is_possible = self.state.is_possible_default(algorithm, t);
+        *self = DefaultState::new(self.state.clone(), algorithm);
+        is_possible
+    }
+
     /// Returns the state as it was last changed, or `None` if it holds no charge.
     pub(crate) fn stored(&self) -> Option<&State> {
         (self.recovered_at > Stamp(0)).then_some(&self.state)

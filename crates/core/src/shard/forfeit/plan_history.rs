@@ -19,10 +19,6 @@ pub(crate) const MAX_EVENTS: usize = 32;
 /// The most by which a change of a zone's offset makes a calendar window longer than its nominal length.
 const MAX_OFFSET_CHANGE_US: i64 = 2 * 24 * 3_600 * 1_000_000;
 
-/// The name under which a policy notes where it got its first plan. An earlier boundary of a
-/// [member](crate::shard::member::Member) concerns only other policies. No plan has this name, because it contains a space.
-pub(in crate::shard) const PLANNED_SINCE: &str = "planned since";
-
 /// Returns the name of those keys of `plan` that have an anchor. No plan has it, because it contains a space.
 pub(in crate::shard) fn anchored(plan: &str) -> String {
     format!("{plan} anchored")
@@ -31,8 +27,10 @@ pub(in crate::shard) fn anchored(plan: &str) -> String {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PlanHistory {
     /// The plans whose keys have another boundary of void charges than the policy's own. The keys with an anchor
-    /// may have yet another, under the plan's [`anchored`] name. See also [`PLANNED_SINCE`].
+    /// may have yet another, under the plan's [`anchored`] name.
     pub(crate) void_before: BTreeMap<Arc<str>, Position>,
+    /// The position at which the policy got its first plan. A member's earlier boundary concerns only other policies.
+    pub(crate) planned_since: Option<Position>,
     /// The policy's default state before the first event.
     pub(crate) initial: State,
     /// Forfeits and changes, oldest first.
@@ -42,12 +40,17 @@ pub(crate) struct PlanHistory {
 }
 
 impl PlanHistory {
-    pub(crate) const NEW: PlanHistory =
-        PlanHistory { void_before: BTreeMap::new(), initial: State::NEW, events: Vec::new(), recovered_at: Stamp(0) };
+    pub(crate) const NEW: PlanHistory = PlanHistory {
+        void_before: BTreeMap::new(),
+        planned_since: None,
+        initial: State::NEW,
+        events: Vec::new(),
+        recovered_at: Stamp(0),
+    };
 
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
-        self.void_before.is_empty() && self.events.is_empty()
+        self.void_before.is_empty() && self.planned_since.is_none() && self.events.is_empty()
     }
 
     /// Returns the state at `t` of a key with `assignment` that is not in the table, or `None` if it is the policy's

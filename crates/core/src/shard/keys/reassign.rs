@@ -17,7 +17,7 @@ use crate::limit::{State, UsageRecord, VoidBefore};
 use crate::policy::{AlgorithmDef, Assignment, PolicyDef};
 use crate::shard::member::{Member, Transition};
 use crate::table::Key;
-use crate::units::{Cost, Stamp};
+use crate::units::{Cost, Micros, Stamp};
 use crate::version::ShardVersion;
 
 /// Returns whether `policy` is a token bucket that refills more slowly for `next` than it did `before`.
@@ -160,17 +160,15 @@ impl Keys {
         let carried = old.carried(&state, t);
         if let Some(position) = position {
             let annotated = state.annotate();
-            let noted_until = annotated.noted_until();
             if ends_period {
                 annotated.void = Some(VoidBefore::at(position));
             }
-            annotated.change_numbers(&from, &to, t, VoidBefore::at(position));
-            if self.tracks_totals() {
-                annotated.keep_void(&to, noted_until);
-            }
-            if self.version >= ShardVersion::KEPT_BOUNDARIES {
-                annotated.keep_void_for(&new.base(), from.size().max(old.base().size()), t);
-            }
+            let keep_for = match self.version >= ShardVersion::KEPT_BOUNDARIES {
+                // The key has no override by the time that the boundary is dropped.
+                true => Some(new.base().refundable_for(from.size().max(old.base().size()))),
+                false => self.tracks_totals().then_some(Micros(0)),
+            };
+            annotated.change_numbers((&from, &to), t, VoidBefore::at(position), keep_for);
         } else {
             state = state.change_policy(&from, &to, t);
         }

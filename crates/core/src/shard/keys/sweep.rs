@@ -18,7 +18,7 @@ use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Stamp};
 use crate::version::ShardVersion;
 
-/// The maximum duration of one round over the table, provided that entries keep arriving.
+/// The maximum duration of an ordinary round, provided that entries keep arriving. The one after a split can take longer.
 const ROUND_DURATION: Micros = Micros(20_000_000);
 /// The time for which the round after a split waits, unless a key is due. The child's first snapshot holds on to the
 /// pages meanwhile, so dropping keys would only copy them.

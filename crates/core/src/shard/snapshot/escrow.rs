@@ -20,6 +20,7 @@ use crate::codec::options::{get_all_options, put_all_options};
 use crate::codec::state::{get_fraction, get_state, put_fraction, put_state};
 use crate::codec::{DecodeError, Reader};
 use crate::ids::{PolicyId, Term};
+use crate::limit::State;
 use crate::policy::{PolicyDef, PolicyDefs};
 use crate::shard::Shard;
 use crate::shard::escrow::Escrow;
@@ -134,7 +135,7 @@ fn read_forfeits(shard: &mut Shard, from: &mut Reader<'_>) -> Result<bool, Decod
     let policy = PolicyId(from.uint32("a policy ID")?);
     let default = (from.flags(1, "a default state's flags")? == 1).then(|| get_state(from)).transpose()?;
     let forfeited = (0..from.count(1)?).map(|_| from.uint()).collect::<Result<Vec<_>, _>>()?;
-    Ok(shard.keys.installed.restore_forfeits(policy, default, &forfeited, shard.stamp()))
+    Ok(shard.keys.installed.restore_forfeits(policy, default.unwrap_or(State::NEW), &forfeited, shard.stamp()))
 }
 
 fn put_escrow(out: &mut Vec<u8>, escrow: &Escrow) {

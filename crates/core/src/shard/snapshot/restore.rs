@@ -211,6 +211,10 @@ impl Restorer {
         if let Some(inconsistency) = self.inconsistency {
             return Err(SnapshotError::Inconsistent(inconsistency));
         }
+        let t = shard.stamp();
+        if !shard.keys.installed.histories_mut().all(|(policy, it)| it.default.finish_restore(&policy.algorithm, t)) {
+            return Err(SnapshotError::Inconsistent("invalid policy options or escrow"));
+        }
         if shard.version().get() < format {
             return Err(SnapshotError::Inconsistent("the shard's version is missing"));
         }
