@@ -5,7 +5,7 @@ use num_rational::BigRational;
 use num_traits::Zero;
 
 use crate::charge::Charge;
-use crate::numbers::{Time, floor_at_zero, rational};
+use crate::numbers::{Time, floor_at_zero, fraction, minus, rational};
 
 fn min_level() -> BigRational {
     rational(-1_000_000_000_000_i64)
@@ -49,13 +49,13 @@ impl TokenBucket {
         TokenBucket { capacity, units, period, now: 0, level: None, held: Vec::new(), taken: Taken::default() }
     }
 
-    fn rate(&self) -> BigRational {
-        rational(self.units) / rational(self.period)
+    fn refill(&self, span: Time) -> BigRational {
+        fraction(BigInt::from(span) * self.units, self.period)
     }
 
     /// Returns the level that the bucket refills to: its capacity minus the held units.
     fn max_level(&self) -> BigRational {
-        rational(self.capacity) - rational(self.held.iter().map(|(_, _, units)| u128::from(*units)).sum::<u128>())
+        rational(i128::from(self.capacity) - self.held.iter().map(|(_, _, units)| i128::from(*units)).sum::<i128>())
     }
 
     pub fn level(&self) -> BigRational {
@@ -64,8 +64,12 @@ impl TokenBucket {
 
     fn fill_until(&mut self, t: Time) {
         if let Some(level) = &self.level {
-            let filled = level + rational(t - self.now) * self.rate();
-            self.level = Some(filled.min(self.max_level()));
+            let (refill, max) = (self.refill(t - self.now), self.max_level());
+            if refill >= -minus(level, max.to_integer()) {
+                self.level = Some(max);
+            } else if !refill.is_zero() {
+                self.level = Some(level + refill);
+            }
         }
         self.now = t;
     }
@@ -101,7 +105,7 @@ impl TokenBucket {
     }
 
     pub fn charge(&mut self, charge: &Charge) {
-        let level = self.level() - rational(charge.cost);
+        let level = minus(&self.level(), charge.cost);
         self.level = Some(level);
         if let Some(expires) = charge.expires.filter(|_| charge.cost > 0) {
             self.held.push((expires, charge.id, charge.cost));
@@ -125,7 +129,7 @@ impl TokenBucket {
         if self.holds(charge) {
             return self.settle(charge, 0);
         }
-        let back = rational(charge.cost) - rational(self.now - charge.at) * self.rate();
+        let back = rational(charge.cost) - self.refill(self.now - charge.at);
         // A bucket that was never charged has nothing to refund.
         if back > BigRational::zero() && self.level.is_some() {
             self.level = Some((self.level() + back).min(self.max_level()));
@@ -199,20 +203,20 @@ impl LeakyBucket {
     }
 
     pub fn wait(&self) -> BigRational {
-        (&self.next - rational(self.now)).max(BigRational::zero())
+        minus(&self.next, self.now).max(BigRational::zero())
     }
 
     fn backlog(&self) -> BigRational {
-        self.wait() * rational(self.units) / rational(self.period)
+        let wait = self.wait();
+        fraction(wait.numer() * self.units, wait.denom() * self.period)
     }
 
     fn takes(&self, cost: u64) -> BigRational {
-        rational(cost) * rational(self.period) / rational(self.units)
+        fraction(BigInt::from(cost) * self.period, self.units)
     }
 
     pub fn grants(&self, cost: u64, max_delay: Option<Time>) -> bool {
-        self.backlog() + rational(cost) <= rational(self.queue) + rational(1)
-            && max_delay.is_none_or(|max| self.wait() <= rational(max))
+        self.backlog() <= rational(self.limit() - cost) && max_delay.is_none_or(|max| self.wait() <= rational(max))
     }
 
     pub fn limit(&self) -> BigInt {
@@ -220,7 +224,7 @@ impl LeakyBucket {
     }
 
     pub fn remaining(&self) -> BigInt {
-        floor_at_zero(&(rational(self.queue) + rational(1) - self.backlog()))
+        floor_at_zero(&-minus(&self.backlog(), self.limit()))
     }
 
     pub fn is_new(&self) -> bool {

@@ -75,7 +75,9 @@ impl Calendar {
         let (zone, t) = (TimeZoneDatabase::bundled().get(self.zone).unwrap(), i64::try_from(t - skipped).unwrap());
         let today = zone.to_datetime(Timestamp::from_microsecond(t).unwrap()).date();
         let time = self.anchor.map_or(civil::Time::midnight(), DateTime::time);
-        let starts = std::iter::successors(Some(today), |date| date.tomorrow().ok()).filter(|date| self.starts(*date));
+        let first = self.first_date();
+        let starts =
+            std::iter::successors(Some(today), |date| date.tomorrow().ok()).filter(|date| self.starts(first, *date));
         skipped
             + Time::from(
                 starts.map(|date| first_instant(&zone, date.to_datetime(time))).find(|start| *start > t).unwrap(),
@@ -97,13 +99,17 @@ impl Calendar {
         (inside, end)
     }
 
-    fn starts(&self, date: Date) -> bool {
+    /// Returns a date on which a window starts.
+    fn first_date(&self) -> Date {
         let usual = |day: u8| civil::date(2024, 1, day as i8);
-        let first = self.anchor.map(DateTime::date).unwrap_or(match self.period {
+        self.anchor.map(DateTime::date).unwrap_or(match self.period {
             // January 2024 starts on a Monday.
             Period::Week { starts_on } | Period::Month { starts_on } => usual(starts_on),
             _ => usual(1),
-        });
+        })
+    }
+
+    fn starts(&self, first: Date, date: Date) -> bool {
         let every = |months: i8| {
             (date.month() - first.month()) % months == 0 && date.day() == date.days_in_month().min(first.day())
         };

@@ -42,6 +42,8 @@ pub struct Key {
     blocked_until: Option<Time>,
     /// The number of resets, and of changes of the effective algorithm, window or rate.
     epoch: u64,
+    /// The number of changes of the effective rule.
+    changes: u64,
     /// The epoch that began with the last erasure.
     first_epoch: u64,
     /// The end and the total of each ended window that had usage, if they are kept.
@@ -67,6 +69,7 @@ impl Key {
             usage: Limiter::new(policy),
             blocked_until,
             epoch: 0,
+            changes: 0,
             first_epoch: 0,
             totals,
             forfeited: None,
@@ -342,7 +345,8 @@ impl Key {
     /// Makes the key start again as `unused`, the state of its policy's unused keys. Unlike a reset, an eviction voids
     /// no charge.
     pub fn evict(&mut self, unused: &Key) {
-        *self = Key { epoch: self.epoch, first_epoch: self.first_epoch, version: self.version, ..unused.clone() };
+        let Key { epoch, changes, first_epoch, version, .. } = *self;
+        *self = Key { epoch, changes, first_epoch, version, ..unused.clone() };
     }
 
     /// Makes the key start again as `unused`. Corrections of its earlier charges then do nothing.
@@ -354,6 +358,26 @@ impl Key {
 
     pub(crate) fn is_erased(&self, charge: &Charge) -> bool {
         charge.epoch < self.first_epoch
+    }
+
+    /// Makes all charges so far void, and changes nothing else.
+    pub fn void_charges(&mut self) {
+        self.epoch += 1;
+    }
+
+    /// Returns `charge` as if nothing had voided it.
+    pub(crate) fn as_refundable(&self, charge: &Charge) -> Charge {
+        Charge { epoch: self.epoch, ..charge.clone() }
+    }
+
+    /// Returns whether a token bucket still holds the units of `charge`.
+    pub(crate) fn holds(&self, charge: &Charge) -> bool {
+        self.usage.holds(charge)
+    }
+
+    /// Returns how often the effective rule has changed.
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes
     }
 
     /// Returns whether the key has the same usage as `other`.
@@ -533,6 +557,7 @@ impl Key {
         let after = self.rule();
         if after != before {
             self.usage = self.usage.clone().change(self.now, after);
+            self.changes += 1;
             self.epoch += u64::from(!before.preserves_charges_under(&after));
         }
         let kept = if self.version >= ShardVersion::KEY_FORFEITS { ppm_of(self.key_forfeited) } else { 0 };

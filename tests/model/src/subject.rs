@@ -272,12 +272,13 @@ impl Subject {
         }
     }
 
-    /// Settles a reservation with the `actual` cost.
-    pub fn settle(&mut self, policies: &[PolicyDef], t: Stamp, undo: &Undo, ttl: Micros, actual: Cost) {
+    /// Settles a reservation with the `actual` cost. Returns whether the shard reported a change.
+    pub fn settle(&mut self, policies: &[PolicyDef], t: Stamp, undo: &Undo, ttl: Micros, actual: Cost) -> bool {
         let (charges, actual) = ([charge(policies, undo)].into_iter().collect(), [actual].into_iter().collect());
         let (_, answer) =
             self.apply(t, &ShardCommand::Settle { receipt: undo.receipt, at: undo.at, ttl, charges, actual });
         assert!(matches!(answer, Answer::Undone(_)), "{answer:?}");
+        answer == Answer::Undone(1)
     }
 
     pub(crate) fn installed(&self, id: PolicyId) -> &PolicyDef {

@@ -5,7 +5,7 @@ use num_rational::BigRational;
 use num_traits::Zero;
 
 use crate::calendar::Calendar;
-use crate::numbers::{Time, floor_at_zero, rational};
+use crate::numbers::{Time, floor_at_zero, fraction, minus, rational};
 
 /// The most that an adjustment may take the sum of a sliding log to.
 const ADJUSTED_LOG_MAX: u64 = 200_000;
@@ -229,11 +229,11 @@ impl SlidingCounter {
 
     fn estimate(&self) -> BigRational {
         let e = self.now - self.k * self.window;
-        rational(self.prev) * rational(self.window - e) / rational(self.window) + rational(self.curr)
+        fraction(BigInt::from(self.prev) * (self.window - e) + BigInt::from(self.curr) * self.window, self.window)
     }
 
     pub fn grants(&self, cost: u64, _: Option<Time>) -> bool {
-        self.estimate() + rational(cost) <= rational(self.limit)
+        self.free() >= rational(cost)
     }
 
     pub fn limit(&self) -> BigInt {
@@ -241,7 +241,7 @@ impl SlidingCounter {
     }
 
     pub fn remaining(&self) -> BigInt {
-        floor_at_zero(&(rational(self.limit) - self.estimate()))
+        floor_at_zero(&self.free())
     }
 
     pub fn is_new(&self) -> bool {
@@ -249,7 +249,7 @@ impl SlidingCounter {
     }
 
     pub fn free(&self) -> BigRational {
-        rational(self.limit) - self.estimate()
+        -minus(&self.estimate(), self.limit)
     }
 
     pub fn charge(&mut self, cost: u64) {

@@ -114,10 +114,16 @@ fn forfeits_of_several_limits_in_any_mode() {
     });
 }
 
+/// Returns a history with options and operations. Three in seven have the newest version, and the others version 3 or 4.
+fn operations(seed: u64, kinds: &[Kind], modes: bool) -> History {
+    let history = History::new(Random::new(seed), kinds, modes).with_operations();
+    if matches!(seed % 7, 3..=5) { history.at_newest_version() } else { history }
+}
+
 /// Runs histories with options and operations under one algorithm. Returns `None` if only one seed was run.
 fn run_operations(test: &str, kind: Kind) -> Option<Tally> {
     let tally = run_histories(test, |seed| {
-        let history = History::new(Random::new(seed), &[kind], false).with_operations();
+        let history = operations(seed, &[kind], false);
         if seed % 4 == 0 { history.with_escrow() } else { history }
     });
     let tally = std::env::var_os("QUORATE_SEED").is_none().then_some(tally)?;
@@ -159,7 +165,7 @@ fn operations_on_several_limits_in_any_mode() {
     run_histories("operations_on_several_limits_in_any_mode", |seed| {
         let random = &mut Random::new(!seed);
         let kinds: Vec<Kind> = (0..2 + random.up_to(1)).map(|_| random.pick(&KINDS)).collect();
-        let history = History::new(Random::new(seed), &kinds, true).with_operations();
+        let history = operations(seed, &kinds, true);
         if seed % 3 == 0 { history.with_escrow() } else { history }
     });
 }

@@ -2,7 +2,7 @@
 
 use quorate_core::{Cost, Decision, LimitAnswer, Micros, Mode, Position, Stamp, caps};
 
-use super::{History, KEYS, OpenCharge, Tally, pace};
+use super::{Exposure, History, KEYS, OpenCharge, Tally, pace};
 use crate::numbers::Time;
 use crate::random::Kind;
 use crate::subject::{Extras, LimitSpec, callers_window};
@@ -150,16 +150,8 @@ impl History {
                 tally.fixed_parts += u64::from(extras[i].is_fixed);
                 // The end of an override may lower the limit.
                 let (mark, is_limit_lowered) = (answer.mark, self.keys[policy][key].overridden().is_some());
-                self.open.push(OpenCharge {
-                    policy,
-                    key,
-                    receipt,
-                    cost,
-                    mark,
-                    is_limit_lowered,
-                    is_adjusted: false,
-                    model,
-                });
+                let exposure = Exposure::new(&self.keys[policy][key]);
+                self.open.push(OpenCharge { policy, key, receipt, cost, mark, is_limit_lowered, exposure, model });
             } else {
                 assert!(!answer.charged);
             }

@@ -22,6 +22,7 @@ use quorate_core::{
     AlgorithmDef, Cost, Micros, Mode, Override, PolicyDef, PolicyId, Position, Revision, ShardVersion, Stamp, caps,
 };
 
+use self::older_versions::Exposure;
 use crate::charge::Charge;
 use crate::key::Key;
 use crate::random::{self, KINDS, Kind, Random};
@@ -109,6 +110,10 @@ pub struct Tally {
     pub stale_syncs: u64,
     /// Erasures that removed something.
     pub erasures: u64,
+    /// Corrections in a case that a shard version below 6 can get wrong.
+    pub exposed: u64,
+    /// Those of them that had the wrong result.
+    pub misjudged: u64,
 }
 
 /// A charge that can still be refunded or settled.
@@ -120,8 +125,7 @@ struct OpenCharge {
     mark: Option<i128>,
     /// Whether the key's limit may have been lowered since.
     is_limit_lowered: bool,
-    /// Whether an adjustment has given a part of the key's usage back since.
-    is_adjusted: bool,
+    exposure: Exposure,
     model: Charge,
 }
 
@@ -251,6 +255,12 @@ impl History {
         }
     }
 
+    /// Raises the shard to the newest version.
+    pub fn at_newest_version(mut self) -> Self {
+        self.upgrade(ShardVersion::NEWEST);
+        self
+    }
+
     /// Runs one random event. Panics if the shard and the reference model disagree.
     pub fn step(&mut self, tally: &mut Tally) {
         self.events += 1;
@@ -350,19 +360,21 @@ impl History {
     }
 
     fn undo(&mut self, tally: &mut Tally) {
-        let Some(open) = self.take_open().filter(|open| !self.may_outlast_its_boundary(open)) else { return };
+        let Some(open) = self.take_open() else { return };
         let t = self.t();
         self.trace.push(format!("{} refund of {:?} {:?}", self.now, open.receipt, open.cost));
-        let key = &mut self.keys[open.policy][open.key];
+        let key = &self.keys[open.policy][open.key];
         let undo = open.undo(key);
         let before = (key.remaining(), key.is_new());
-        key.refund(&open.model);
+        let misjudged = tally.misjudged;
+        let changed = self.correct(&open, tally, |shard, policies, undo| shard.refund(policies, t, undo), Key::refund);
+        let key = &self.keys[open.policy][open.key];
         let after = (key.remaining(), key.is_new());
-        let changed = self.subject.refund(&self.policies, t, &undo);
         assert!(changed || before == after, "a refund that changed the model must be reported as a change");
         if matches!(key.rule(), Rule::Concurrency { .. }) {
             assert!(!self.subject.refund(&self.policies, t, &undo), "a second release must change nothing");
-            assert!(undo.is_void || !self.subject.renew(&self.policies, t, &undo), "a released permit was renewed");
+            let is_kept = undo.is_void || tally.misjudged > misjudged;
+            assert!(is_kept || !self.subject.renew(&self.policies, t, &undo), "a released permit was renewed");
         }
         tally.refunds += 1;
         tally.refunds_that_changed += u64::from(changed);
@@ -385,13 +397,20 @@ impl History {
         };
         // A shard does not keep all of a sliding log's debt, which would show once an adjustment gives units back.
         let is_adjusted_log = self.has_operations && self.kinds[open.policy] == Kind::SlidingLog;
-        let actual = Cost::new(actual.min(if is_adjusted_log { open.cost.get() + 3 } else { caps::UNITS })).unwrap();
+        let actual = if is_adjusted_log { actual.min(open.cost.get() + 3) } else { actual };
+        let actual = Cost::new(actual.min(caps::UNITS)).unwrap();
         self.trace.push(format!("{} settle of {:?} {:?} at {actual:?}", self.now, open.receipt, open.cost));
-        let key = &mut self.keys[open.policy][open.key];
-        let undo = open.undo(key);
-        key.settle(&open.model, actual.get());
         let expires = Stamp(open.model.expires.unwrap() as i64);
-        self.subject.settle(&self.policies, t, &undo, Micros(expires.0 - undo.at.0), actual);
+        let ttl = Micros(expires.0 - open.model.at as i64);
+        if actual < open.cost {
+            let in_model = |key: &mut Key, charge: &Charge| key.settle(charge, actual.get());
+            self.correct(&open, tally, |shard, policies, undo| shard.settle(policies, t, undo, ttl, actual), in_model);
+        } else {
+            // An overrun counts at every version, even if its charge is void.
+            let key = &mut self.keys[open.policy][open.key];
+            self.subject.settle(&self.policies, t, &open.undo(key), ttl, actual);
+            key.settle(&open.model, actual.get());
+        }
         tally.settlements += 1;
         tally.expiries += u64::from(t >= expires);
         tally.debts += u64::from(actual > open.cost);
@@ -430,7 +449,7 @@ impl History {
         let had_state = self.keys[i][place].has_state();
         self.keys[i][place].reset();
         if !had_state {
-            self.forget_adjusted_charges(i, place);
+            self.note_empty_reset(i, place);
         }
         if (self.has_escrow || self.has_operations || !had_state) && self.kinds[i] == Kind::TokenBucket {
             // `docs/semantics.md` lets such a charge stay refundable after a reset, which these histories make visible.

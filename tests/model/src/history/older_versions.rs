@@ -1,62 +1,122 @@
 //! The corrections that shard versions below 6 can get wrong, as `docs/operations/upgrade.md` lists them.
 //!
-//! Those versions must keep their results, because their replicas may run a released build. The model has only the right
-//! results, so a history at such a version leaves those corrections out. One at version 6 makes them all.
+//! Those versions must keep their results, because their replicas may run a released build. Each fault misjudges whether a
+//! charge is void, in one direction. Whether it shows depends on what the shard has stored or swept, which the model does not
+//! know. So a history makes every correction, and one in a listed case must have exactly the right or the listed result.
 
 use quorate_core::{Assignment, PolicyDef, ShardVersion};
 
-use super::{History, OpenCharge};
+use super::{History, OpenCharge, Tally};
+use crate::charge::Charge;
 use crate::key::Key;
 use crate::rule::Rule;
+use crate::subject::{Subject, Undo};
+
+/// The events since a charge that expose it to those faults.
+#[derive(Default)]
+pub(super) struct Exposure {
+    /// The key's [number of changes](Key::changes) at the charge.
+    changes: u64,
+    /// Whether the key has got another assignment while the policy had no plan.
+    pub(super) precedes_assignment: bool,
+    /// Whether an adjustment has given a part of the key's usage back.
+    pub(super) is_adjusted: bool,
+    /// Whether the correction of another charge has then changed the usage.
+    is_hidden: bool,
+    may_become_void: bool,
+    may_stay_refundable: bool,
+}
+
+impl Exposure {
+    pub(super) fn new(key: &Key) -> Exposure {
+        Exposure { changes: key.changes(), ..Exposure::default() }
+    }
+}
 
 impl History {
-    fn is_older(&self) -> bool {
-        self.version < ShardVersion::CREDITS
+    /// Corrects `open` in the shard, which returns whether it reports a change, and in the model. Returns that report.
+    pub(super) fn correct(
+        &mut self,
+        open: &OpenCharge,
+        tally: &mut Tally,
+        in_shard: impl FnOnce(&mut Subject, &[PolicyDef], &Undo) -> bool,
+        in_model: impl Fn(&mut Key, &Charge),
+    ) -> bool {
+        let is_exposed = self.is_exposed(open);
+        let key = &mut self.keys[open.policy][open.key];
+        let undo = open.undo(key);
+        let is_void = undo.is_void;
+        let changed = in_shard(&mut self.subject, &self.policies, &Undo { is_void: is_void && !is_exposed, ..undo });
+        if is_exposed && changed == is_void {
+            let mut right = key.clone();
+            in_model(&mut right, &open.model);
+            if changed {
+                let charge = key.as_refundable(&open.model);
+                in_model(key, &charge);
+            }
+            tally.misjudged += u64::from(!key.has_usage_of(&right));
+        } else {
+            in_model(key, &open.model);
+        }
+        tally.exposed += u64::from(is_exposed);
+        if changed {
+            self.exposures(open.policy, open.key).for_each(|it| it.is_hidden |= it.is_adjusted);
+        }
+        changed
     }
 
-    /// Returns whether `open` is void, but so far above the capacity of its bucket that it can outlast the record of that.
-    pub(super) fn may_outlast_its_boundary(&self, open: &OpenCharge) -> bool {
+    fn is_exposed(&self, open: &OpenCharge) -> bool {
         let key = &self.keys[open.policy][open.key];
-        self.is_older()
-            && key.is_void(&open.model)
-            && matches!(key.rule(), Rule::TokenBucket { capacity, .. } if open.cost.get() > capacity)
+        if self.version >= ShardVersion::CREDITS || !self.has_operations || key.holds(&open.model) {
+            return false;
+        }
+        if !key.is_void(&open.model) {
+            return open.exposure.may_become_void;
+        }
+        let exceeds_bucket = matches!(key.rule(), Rule::TokenBucket { capacity, .. } if open.cost.get() > capacity);
+        open.exposure.may_stay_refundable || (exceeds_bucket && key.changes() >= open.exposure.changes + 2)
     }
 
-    /// Forgets the charges that a reset misses, because an adjustment and a refund have left the key without usage.
-    pub(super) fn forget_adjusted_charges(&mut self, policy: usize, key: usize) {
-        if self.is_older() && !matches!(self.keys[policy][key].rule(), Rule::TokenBucket { .. }) {
-            self.open.retain(|open| (open.policy, open.key) != (policy, key) || !open.is_adjusted);
+    /// Returns the exposures of a key's open charges.
+    pub(super) fn exposures(&mut self, policy: usize, key: usize) -> impl Iterator<Item = &mut Exposure> {
+        self.open.iter_mut().filter(move |it| (it.policy, it.key) == (policy, key)).map(|it| &mut it.exposure)
+    }
+
+    /// Notes the reset of a key without usage, which misses the charges that an adjustment and a refund have hidden.
+    pub(super) fn note_empty_reset(&mut self, policy: usize, key: usize) {
+        if !matches!(self.keys[policy][key].rule(), Rule::TokenBucket { .. } | Rule::FirstUse { .. }) {
+            self.exposures(policy, key).for_each(|it| it.may_stay_refundable |= it.is_hidden);
         }
     }
 
-    /// Forgets the charges of a key whose refund a change of `policy` may wrongly allow or prevent. Call it when only the
-    /// model has the change. The key had the rule `before`.
-    pub(super) fn forget_misjudged_charges(&mut self, policy: usize, key: usize, before: Rule) {
-        if self.is_older() && self.may_misjudge(policy, key, before) {
-            self.open.retain(|open| (open.policy, open.key) != (policy, key));
-        }
-    }
-
-    fn may_misjudge(&mut self, policy: usize, key: usize, before: Rule) -> bool {
+    /// Notes a change of `policy` that only the model has so far. The key had the rule `before`.
+    pub(super) fn note_policy_change(&mut self, policy: usize, key: usize, before: Rule) {
         let (model, new) = (&self.keys[policy][key], &self.policies[policy]);
         let old = self.subject.installed(new.id);
         let unanchored = model.plan().map(|plan| Assignment::new("", plan));
-        let shared_rule = |def: &PolicyDef| {
-            Key::planned(unanchored.as_ref(), def).iter().fold(Rule::from(&def.algorithm), Rule::overridden)
-        };
-        let voids_others = !shared_rule(old).preserves_charges_under(&shared_rule(new));
+        let [old_plan, new_plan] = [old, new].map(|def| Key::planned(unanchored.as_ref(), def));
+        let [old_shared, new_shared] = [(old, &old_plan), (new, &new_plan)]
+            .map(|(def, plan)| plan.iter().fold(Rule::from(&def.algorithm), Rule::overridden));
+        let voids_others = !old_shared.preserves_charges_under(&new_shared);
         let own = model.overridden().filter(|it| it.window.is_some() || it.anchor.is_some());
         let own = own.map(|value| (policy, value.clone()));
+        let is_calendar = matches!(before, Rule::Calendar { .. });
+
         if !before.preserves_charges_under(&model.rule()) {
             self.overrides_without_boundary.extend(own);
-            // Only the key's anchor has started or stopped to apply.
-            return !voids_others && self.version < ShardVersion::SUBSCRIPTIONS;
+            let only_toggles_anchor = is_calendar && !voids_others && old_plan.is_some() != new_plan.is_some();
+            if only_toggles_anchor && self.version < ShardVersion::SUBSCRIPTIONS {
+                self.exposures(policy, key).for_each(|it| it.may_stay_refundable = true);
+            }
+            return;
         }
         let shares_boundary = match own {
             Some(own) => self.overrides_without_boundary.contains(&own),
-            None => model.assignment().is_some_and(|it| it.anchor.is_some()),
+            None => is_calendar && model.assignment().is_some_and(|it| it.anchor.is_some()),
         };
-        let gains_plans = old.plans.is_empty() && !new.plans.is_empty();
-        (shares_boundary && voids_others) || (gains_plans && unanchored.is_some())
+        let gains_plans = old.plans.is_empty() && !new.plans.is_empty() && unanchored.is_some();
+        for it in self.exposures(policy, key) {
+            it.may_become_void |= (shares_boundary && voids_others) || (gains_plans && it.precedes_assignment);
+        }
     }
 }

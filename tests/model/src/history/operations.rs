@@ -151,8 +151,7 @@ impl History {
         let Answer::Decision(decision) = answer else { panic!("a valid adjustment was answered with {answer:?}") };
         self.compare_status(policy, key, None, &decision.limits[0]);
         if units < 0 && self.keys[policy][key].has_state() {
-            let of_key = self.open.iter_mut().filter(|open| (open.policy, open.key) == (policy, key));
-            of_key.for_each(|open| open.is_adjusted = true);
+            self.exposures(policy, key).for_each(|it| it.is_adjusted = true);
         }
     }
 

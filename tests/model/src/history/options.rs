@@ -94,7 +94,7 @@ impl History {
             self.remove_override_unless_valid(policy, key);
             let before = self.keys[policy][key].rule();
             self.keys[policy][key].change_policy(&self.policies[policy]);
-            self.forget_misjudged_charges(policy, key, before);
+            self.note_policy_change(policy, key, before);
         }
         let options: Vec<_> = self.policies[policy].options().collect();
         self.trace.push(format!("{} install p{policy} {rule:?} {options:?}", self.now));

@@ -89,6 +89,9 @@ impl History {
         let Some(due) = self.subscribers[key].take_due(Stamp(self.now)) else { return false };
         for policy in 0..self.policies.len() {
             self.note_other_limit(policy, key);
+            if self.policies[policy].plans.is_empty() {
+                self.exposures(policy, key).for_each(|it| it.precedes_assignment = true);
+            }
             let model = &mut self.keys[policy][key];
             let due = if self.is_synced[key] { model.synced(&due, &self.policies[policy]) } else { due.clone() };
             tally.periods_ended += u64::from(model.has_state() && model.ends_period(&due, &self.policies[policy]));

@@ -60,9 +60,8 @@ impl<'a> Tracer<'a> {
         let named: Vec<KeyId> = commands.iter().copied().flat_map(named_keys).collect();
         keys.extend(&named);
         let is_small = shard.bounds().keys <= MAX_TRACED_KEYS;
-        let traced = commands.iter().map(|command| is_small || (is_cut && may_lose(shard, command))).collect();
         ((is_small || is_cut) && (resizes || !named.is_empty())).then(|| Tracer {
-            traced,
+            traced: commands.iter().map(|command| is_small || (is_cut && may_lose(shard, command))).collect(),
             state: shard.capture(),
             snapshot: OnceCell::new(),
             index,

@@ -13,8 +13,6 @@ pub(super) struct Total {
     /// The IDs of the charges in the total.
     pub(super) charges: Vec<u64>,
     is_aside: bool,
-    /// The charges from before the total was set aside. The override's window starts empty, so it has none of them.
-    earlier: Vec<u64>,
 }
 
 fn used(key: &Key) -> i64 {
@@ -24,7 +22,7 @@ fn used(key: &Key) -> i64 {
 impl Total {
     pub(super) fn of(key: &mut Key) -> Total {
         // An override that is already in force keeps its usage.
-        let mut total = Total { own: key.clone(), charges: Vec::new(), is_aside: true, earlier: Vec::new() };
+        let mut total = Total { own: key.clone(), charges: Vec::new(), is_aside: true };
         total.align(key);
         total
     }
@@ -42,8 +40,9 @@ impl Total {
         if !self.is_aside {
             key.adjust(used(&self.own) - used(key));
         } else if !was_aside {
+            // The override's window starts empty, so it has none of the charges so far.
             key.adjust(-used(key));
-            self.earlier.clone_from(&self.charges);
+            key.void_charges();
         }
     }
 
@@ -51,9 +50,7 @@ impl Total {
     pub(super) fn correct(&mut self, key: &mut Key, charge: &Charge, units: i64, usual: impl Fn(&mut Key)) -> bool {
         let before = used(&self.own);
         if units > 0 || self.charges.contains(&charge.id) {
-            if units > 0 || !(self.is_aside && self.earlier.contains(&charge.id)) {
-                usual(key);
-            }
+            usual(key);
             self.own.adjust(units);
         } else if !self.is_aside {
             usual(key);
