@@ -64,10 +64,12 @@ where
 /// was a success.
 async fn requests(client: &Client, deadline: Duration, span: Duration) -> Vec<(Duration, bool)> {
     let layer = RateLimitLayer::new(client.clone(), "plenty").key(Everyone).deadline(deadline);
-    let service = layer.layer(tower::service_fn(async |_: Request<()>| Ok::<_, Infallible>(Response::new(()))));
+    // An async closure here can crash the incremental builds of rustc 1.95.
+    let handler = |_: Request<()>| std::future::ready(Ok::<_, Infallible>(Response::new(())));
+    let service = layer.layer(tower::service_fn(handler));
     let ask = |_: Client, _: String| {
         let answer = service.clone().oneshot(Request::new(()));
-        async move { answer.await.unwrap().status().is_success() }
+        answer.map(|response| response.unwrap().status().is_success())
     };
     traffic_of(client, span, ask).await
 }

@@ -102,7 +102,7 @@ async fn reservation_that_nobody_received_is_refunded() {
 
 /// Returns the status of a request, which is 208 if the handler has seen a replay.
 async fn status(layer: &RateLimitLayer) -> u16 {
-    let handler = service_fn(async |request: Request<()>| {
+    let handler = service_fn(|request: Request<()>| async move {
         let is_replay = request.extensions().get::<Decided>().unwrap().replayed;
         Ok::<_, Infallible>(Response::builder().status(if is_replay { 208 } else { 200 }).body(()).unwrap())
     });

@@ -672,7 +672,7 @@ async fn layer_keeps_the_headers_of_a_denial_by_the_service() {
     assert_eq!((denied.status, denied.header("retry-after")), (StatusCode::TOO_MANY_REQUESTS, None));
     assert_eq!(denied.headers(X_RATELIMIT), [Some("100"), Some("100"), Some("0")]);
 
-    let service = layer.layer(tower::service_fn(async |_: Request<Full<Bytes>>| {
+    let service = layer.layer(tower::service_fn(|_: Request<Full<Bytes>>| async move {
         let denied = Response::builder().status(StatusCode::TOO_MANY_REQUESTS).body(Full::<Bytes>::default());
         Ok::<_, Infallible>(denied.unwrap())
     }));
@@ -754,7 +754,7 @@ async fn charge_can_be_taken_and_refunded_once() {
 #[tokio::test(start_paused = true)]
 async fn reset_header_accounts_for_the_time_in_the_service() {
     let (_fake, layer) = by_user("per-user").await;
-    let slow = tower::service_fn(async |request| {
+    let slow = tower::service_fn(|request| async move {
         tokio::time::sleep(Duration::from_secs(15)).await;
         handle(request).await
     });
@@ -808,7 +808,7 @@ async fn only_a_grpc_post_is_rejected_with_status_200() {
 #[tokio::test(start_paused = true)]
 async fn panic_in_the_service_does_not_affect_other_requests() {
     let (fake, layer) = by_user("per-user").await;
-    let service = layer.layer(tower::service_fn(async |request: Request<Full<Bytes>>| {
+    let service = layer.layer(tower::service_fn(|request: Request<Full<Bytes>>| async move {
         assert!(request.headers()["x-user"] != "mallory", "a panic on purpose");
         handle(request).await
     }));

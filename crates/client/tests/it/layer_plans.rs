@@ -59,7 +59,7 @@ fn from(user: &str) -> Request<()> {
 
 /// Returns the status and the `RateLimit-Policy` of the response to `user`.
 async fn ask(layer: &RateLimitLayer, user: &str) -> (u16, String) {
-    let service = layer.layer(service_fn(async |_| Ok::<_, Infallible>(Response::new(Full::<Bytes>::default()))));
+    let service = layer.layer(service_fn(|_| async { Ok::<_, Infallible>(Response::new(Full::<Bytes>::default())) }));
     let response = service.oneshot(from(user)).await.unwrap();
     let policy = response.headers().get("ratelimit-policy").map_or("", |value| value.to_str().unwrap());
     (response.status().as_u16(), policy.to_owned())
@@ -116,7 +116,7 @@ async fn overridden_key_gets_its_own_quota_and_no_window_if_that_may_differ() {
 #[tokio::test(start_paused = true)]
 async fn permit_is_held_until_the_body_ends_or_is_dropped() {
     let (fake, layer) = by_user("streams").await;
-    let stream = layer.layer(service_fn(async |_| {
+    let stream = layer.layer(service_fn(|_| async move {
         let chunks = ["a", "b"].map(|chunk| Ok::<_, Infallible>(Frame::data(Bytes::from(chunk))));
         Ok::<_, Infallible>(Response::new(StreamBody::new(futures::stream::iter(chunks))))
     }));

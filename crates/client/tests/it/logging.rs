@@ -113,7 +113,7 @@ async fn layer_logs_the_cause_of_rejections_once_per_second() {
     let cluster = FakeCluster::from_toml(POLICIES).unwrap();
     let client = cluster.connect_with(Client::builder()).await.unwrap();
     let ask = async |layer: &RateLimitLayer| {
-        let service = tower::service_fn(async |_: Request<()>| Ok::<_, std::io::Error>(Response::new(())));
+        let service = tower::service_fn(|_: Request<()>| async { Ok::<_, std::io::Error>(Response::new(())) });
         let request = Request::get("/").header("x-user", "secret-user").body(()).unwrap();
         layer.layer(service).oneshot(request).await.unwrap().status()
     };
