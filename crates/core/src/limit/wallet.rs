@@ -324,10 +324,12 @@ impl Wallet {
             }
         }
         self.pay_debts(t);
-        if !crate::planted!(ReturnToEndedLotVanishes) {
-            let moved = i128::from(units - rest);
-            debug_assert_eq!(self.sums(), (left + moved, spent - moved), "units must only move");
+        if crate::planted!(ReturnToEndedLotVanishes) {
+            // A checker must find this fault, not the assertion.
+            return units - rest;
         }
+        let moved = i128::from(units - rest);
+        debug_assert_eq!(self.sums(), (left + moved, spent - moved), "units must only move");
         units - rest
     }
 
