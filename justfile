@@ -53,7 +53,7 @@ test-xds *args: programs
     target/xds/bin/pip install --quiet --force-reinstall --no-deps opentelemetry-proto  # xds-protos has an old copy
     PATH=$PATH:$PWD/target/xds/bin target/xds/bin/python -B tests/proxies/discovery.py target/debug {{args}}
 
-# Tests the HTTP API against its OpenAPI document, and two generators of clients. Needs Java.
+# Tests the HTTP API against its OpenAPI document, and two generators of clients.
 test-openapi *args: programs
     tests/openapi/run.sh {{args}}
 
