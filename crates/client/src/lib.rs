@@ -36,7 +36,7 @@
 //! | deny a key for a while | [`Client::block`] |
 //! | repeat a call without charging twice | [`Check::request_id`] |
 //! | settle a reservation in another process | [`Reserve::with_handle`], then [`Client::settle`] |
-//! | manage policies, plans, overrides and nodes | [`admin::Admin`] |
+//! | manage policies, plans, credits, usage and nodes | [`admin::Admin`] |
 //!
 //! # What the client does for you
 //!
@@ -106,7 +106,7 @@
 //! # Testing your service
 //!
 //! With the `testing` feature, `testing::FakeCluster` runs the real decision logic in your test process, with a manual
-//! clock and fault injection.
+//! clock and fault injection. Its `admin` method serves your billing code.
 //!
 //! # Cargo features
 //!

@@ -1,4 +1,4 @@
-//! Operator calls: create a cluster, inspect it, and manage its nodes and policies.
+//! Operator calls: create a cluster, inspect it, and manage its nodes, policies, plans, credits and usage.
 //!
 //! This module wraps the nodes' gRPC services for operators. It finds a responsive node, retries through an election
 //! until the deadline, and returns the same error kinds as the rest of this crate.

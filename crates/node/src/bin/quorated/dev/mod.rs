@@ -136,6 +136,9 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
     children.iter_mut().for_each(Child::may_join);
     if cfg!(debug_assertions) {
         print_notice(format_args!("warning: {UNOPTIMIZED}"));
+        if cli == "quorate" {
+            print_notice("dev: `cargo build --features dev --bin quorate` builds the tool `target/debug/quorate`");
+        }
     }
     banner::show(&banner::Running {
         data_dir: directory.root().display().to_string(),
