@@ -27,9 +27,19 @@ def before_load_schema(context: HookContext, document: dict[str, Any]) -> None:
     for name in "BatchCall", "BatchRequest":
         root = {"$ref": f"#/components/schemas/{name}", "components": {"schemas": schemas}}
         VALIDATORS[name] = jsonschema_rs.Draft202012Validator(root)
+    header = document["components"]["parameters"]["IdempotencyKey"]
+    VALIDATORS["IdempotencyKey"] = jsonschema_rs.Draft202012Validator(header["schema"])
     for item in document["paths"].values():
         for link in item["post"]["responses"]["200"].get("links", {}).values():
             link["requestBody"] = link["x-requestBody"]
+
+
+@schemathesis.hook
+def before_call(context: HookContext, case: Case[Any], kwargs: dict[str, Any]) -> None:
+    """Drops a valid Idempotency-Key beside `request_id`, because the 400 for that pair would hide any other fault."""
+    has_request_id = isinstance(case.body, dict) and "request_id" in case.body
+    if has_request_id and VALIDATORS["IdempotencyKey"].is_valid(case.headers.get("Idempotency-Key")):
+        del case.headers["Idempotency-Key"]
 
 
 def has_too_many_bytes(value: object, name: str = "") -> bool:
