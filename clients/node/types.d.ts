@@ -88,7 +88,8 @@ export interface CheckOptions extends PeekOptions, KeyedOptions {
   refundable?: boolean | undefined;
   /**
    * If the call ends without a grant although the cluster may make one, refunds that in the background. `"gateway"` leaves that
-   * to the gateway. `true` also covers the gateway's death, by giving the check a request ID if it has none.
+   * to the gateway. `true` also covers the gateway's death, by giving the check a request ID if it has none. With a
+   * `requestId`, the client gives up the call either way, and the grant stays if a repeat holds it.
    */
   refundIfLate?: boolean | "gateway" | undefined;
   /** If the grant of `requestId` has been refunded, decides and charges the call anew. */
@@ -497,7 +498,8 @@ export class Client {
   ): Promise<Allowance & { changed: number }>;
   /**
    * Undoes a reservation, a refundable check, or a check with a `requestId`. It takes a handle, or the very decision that this
-   * client has returned. Returns the number of limits that changed, which is 0 for a denial.
+   * client has returned. Returns the number of limits that changed, which is 0 for a denial. The decision of middleware with a
+   * request ID is only given up: its grant is refunded unless another request with that ID holds it.
    */
   refund(grant: string | Decision, options?: CallOptions): Promise<number>;
   /** Takes a place under a concurrency limit. It lasts for the policy's `ttl` unless it is renewed. */
@@ -611,7 +613,10 @@ export interface MiddlewareLimit<Request> {
 export interface MiddlewareOptions<Request, Checker = Client> extends MiddlewareLimit<Request> {
   client: Checker;
   limits?: undefined;
-  /** Returns the request's ID, if it has one. A repeat is not charged, so the handler must check the decision's `replayed`. */
+  /**
+   * Returns the request's ID, if it has one. A repeat is not charged, so the handler must check the decision's `replayed`. A repeat
+   * is decided anew if its grant was refunded, or its denial's `Retry-After` has passed.
+   */
   requestId?: ((request: Request) => string | null | undefined | Promise<string | null | undefined>) | undefined;
   /** How long a repeat of `requestId` is recognized. The default is 600,000. */
   requestTtlMs?: number | undefined;

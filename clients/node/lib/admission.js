@@ -5,7 +5,7 @@
 const { QuorateError } = require("./error.js");
 const { stackedHeaders } = require("./headers.js");
 const { addressKey, bounded } = require("./keys.js");
-const { flag, only } = require("./options.js");
+const { FROM_MIDDLEWARE, flag, only } = require("./options.js");
 const { sleep } = require("./time.js");
 
 /** @typedef {Record<string, unknown>} Problem */
@@ -92,13 +92,14 @@ function admitter(factory, settings) {
    * @returns {Promise<Api.Decision>}
    */
   async function check(request, limits) {
-    /** @type {Api.CheckOptions} */
+    /** @type {Api.CheckOptions & { [FROM_MIDDLEWARE]?: true }} */
     const options = { refundIfLate };
     const id = (await requestId?.(request)) ?? "";
     if (id !== "") {
       options.requestId = typeof id === "string" ? await bounded(id, LONGEST_REQUEST_ID_BYTES) : id;
       options.requestTtlMs = requestTtlMs;
       options.chargeIfRefunded = true;
+      options[FROM_MIDDLEWARE] = true;
     }
     const [{ policy, key, cost }] = limits;
     return limits.length === 1 ? client.check(policy, key, { cost, ...options }) : client.checkAll(limits, options);

@@ -1,15 +1,16 @@
 // The calls of the HTTP API. `types.d.ts` documents them.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
+/** @import { Charge } from "./charge.js" */
 /** @import { Answer, Call } from "./transport.js" */
 
 const { amountsBody, blockDuration, keyText, limitBody, lotId, overrideBody, reservedBody, single, unlessFalse } = require("./bodies.js");
+const { giveUpBody, lacksGiveUps, refundBody } = require("./charge.js");
 const { Decider } = require("./decider.js");
 const { QuorateError } = require("./error.js");
 const { Identity } = require("./identity.js");
 const { listing, rows } = require("./listing.js");
 const { ACQUIRE, CALL, CHANGE, CHECK, CLIENT, KEYED, NAMED, OVERRIDE, PEEK, RESERVE, UNSCHEDULE, flag, only } = require("./options.js");
-const { refundBody } = require("./refunds.js");
 const { camelCased, decision, explanation, replayMark, usageRows, withScheduled } = require("./results.js");
 const { stateBody, syncLatest } = require("./sync.js");
 const { within } = require("./time.js");
@@ -20,6 +21,8 @@ const { Waiters } = require("./waiting/waiters.js");
 
 /** Names a method that only the store may call. */
 const ADJUST_UNSTORED = Symbol("adjustUnstored");
+/** Names a method that only the middleware may call. */
+const ABANDON = Symbol("abandon");
 
 /** @implements {Api.Client} */
 class Client {
@@ -104,6 +107,12 @@ class Client {
     only(options, CALL);
     if (grant.allowed === false) return 0;
     const charge = this.#decider.charges.get(grant);
+    if (charge?.isMiddleware) {
+      const changed = await this.#giveUp(charge, options);
+      if (changed !== undefined) return changed;
+      // A refund would end the grant of the request that was served before.
+      if (grant.replayed) return 0;
+    }
     const body = charge && refundBody(charge);
     if (!body) throw new TypeError("there is no handle, and this client has not returned the decision for a call with a requestId");
     try {
@@ -113,6 +122,31 @@ class Client {
       if (grant.degraded && error instanceof QuorateError && error.code === "handle_expired") return 0;
       throw error;
     }
+  }
+
+  /**
+   * @param {Charge} charge
+   * @param {Api.CallOptions} options
+   * @returns {Promise<number | undefined>} The number of limits that changed, unless only a refund can undo the charge.
+   */
+  async #giveUp(charge, options) {
+    if (charge.identity.numberTookEffect === false) return undefined;
+    try {
+      return (await this.#complete("give-up", giveUpBody(charge), options)).changed;
+    } catch (error) {
+      if (lacksGiveUps(error)) return undefined;
+      throw error;
+    }
+  }
+
+  /**
+   * Undoes the check of `grant` in the background, if it has an identity.
+   * @param {Api.Decision} grant It will not be served.
+   * @returns {void}
+   */
+  [ABANDON](grant) {
+    const charge = this.#decider.charges.get(grant);
+    if (charge && !charge.identity.isDropped) void this.#decider.refunds.undo(charge, grant.degraded ? undefined : grant);
   }
 
   /** @type {Api.Client["takePermit"]} */
@@ -406,4 +440,4 @@ class Client {
   }
 }
 
-module.exports = { Client, ADJUST_UNSTORED };
+module.exports = { Client, ABANDON, ADJUST_UNSTORED };

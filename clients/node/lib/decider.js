@@ -1,20 +1,22 @@
 // Gets the decision for a check or a peek: from the cluster, or in an outage from `onUnavailable`.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
+/** @import { Superseded } from "./attempt-number.js" */
+/** @import { Charge } from "./charge.js" */
 /** @import { Purpose } from "./identity.js" */
-/** @import { Charge } from "./refunds.js" */
 /** @import { Call, Transport } from "./transport.js" */
 
+const { isInDoubt } = require("./charge.js");
 const { QuorateError } = require("./error.js");
 const { Identity, REFUND_IF_LATE } = require("./identity.js");
-const { flag } = require("./options.js");
-const { Refunds, isInDoubt } = require("./refunds.js");
+const { FROM_MIDDLEWARE, flag } = require("./options.js");
+const { Refunds } = require("./refunds.js");
 const { decision } = require("./results.js");
 const { within } = require("./time.js");
 const { OPERATION_TIMEOUT_MS } = require("./transport.js");
 
 const OUTAGE_RETRY_AFTER_SECONDS = 1;
-/** Each refund of a request ID costs its later repeats one more round trip. */
+/** Each successor of a request ID costs its later repeats one more round trip. */
 const MAX_SUCCESSORS = 64;
 
 /**
@@ -37,6 +39,28 @@ function outageDecision(allowed, cause) {
   if (allowed) return result;
   const seconds = OUTAGE_RETRY_AFTER_SECONDS;
   return { ...result, retryAfterMs: seconds * 1000, headers: { "retry-after": String(seconds) } };
+}
+
+/**
+ * Returns whether `result` replays a grant of which nothing stays charged. A refund cannot lower a total that is final, and a new
+ * charge would bill that unit twice.
+ * @param {Api.Decision} result
+ * @returns {boolean}
+ */
+function isRefundedInFull({ ended, limits }) {
+  return ended === "refunded" && !limits.some((one) => one.staysCharged);
+}
+
+/**
+ * @param {Promise<unknown>} refund
+ * @param {number} timeoutMs
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<void>}
+ */
+async function untilRefunded(refund, timeoutMs, signal) {
+  const hasEnded = await within(refund.then(() => true), timeoutMs, signal);
+  signal?.throwIfAborted();
+  if (!hasEnded) throw new QuorateError("deadline", "an earlier call with this request ID is still being refunded");
 }
 
 class Decider {
@@ -87,16 +111,20 @@ class Decider {
     if (isPlain && (!refundIfLate || (isLeftToGateway && isServedInOutage))) {
       return this.decide({ route: "check", body }, body.limits, options);
     }
-    let identity = this.identity(options, { isOptional: isPlain, isDeferred: isPlain && isLeftToGateway });
-    for (let successors = 0; successors <= MAX_SUCCESSORS; successors++) {
-      // Only the gateway can tell its own resend from a replay. Without `chargeIfRefunded`, a retry could pass on a refunded grant.
-      const charge = { route: "check", body, identity, headers: chargeIfRefunded ? headers : undefined };
+    const isMiddleware = FROM_MIDDLEWARE in options;
+    /** @type {Superseded[] | undefined} */
+    let supersedes;
+    if (isMiddleware) supersedes = ["refunded", "lapsed"];
+    else if (chargeIfRefunded) supersedes = ["refunded"];
+    else if (refundIfLate) supersedes = [];
+    let identity = this.identity(options, { isOptional: isPlain, isDeferred: isPlain && isLeftToGateway, supersedes });
+    while (identity.position <= MAX_SUCCESSORS + 1) {
+      // A gateway that ignores the number could refund a grant on which a repeat passes, unless that has `chargeIfRefunded`.
+      const charge = { route: "check", body, identity, headers: chargeIfRefunded ? headers : undefined, isMiddleware };
       const result = await (refundIfLate ? this.#chargeOrUndo(charge, options) : this.charge(charge, options));
       // The caller of a plain check would take the client's own retry for a repeat of its request.
-      if (isPlain) delete result.replayed;
-      // A refund cannot lower a total that is final, and a new charge would bill that unit twice.
-      const isRefundedInFull = result.ended === "refunded" && !result.limits.some((one) => one.staysCharged);
-      if (!chargeIfRefunded || !isRefundedInFull) return result;
+      if (isPlain) delete result?.replayed;
+      if (result && !(chargeIfRefunded && isRefundedInFull(result))) return result;
       identity = await identity.successor();
     }
     throw new QuorateError("idempotency_key_reused", `the request ID was refunded over ${MAX_SUCCESSORS} times; use a new one`);
@@ -105,13 +133,20 @@ class Decider {
   /**
    * @param {Charge} charge
    * @param {Api.PeekOptions} options
-   * @returns {Promise<Api.Decision>}
+   * @returns {Promise<Api.Decision | undefined>} Undefined if the call holds nothing, and must move on to the ID's successor.
    */
   async charge(charge, options) {
     const limits = charge.body.limits.map((/** @type {object} */ one) => ("fixed" in one ? { ...one, fixed: undefined } : one));
-    const result = await this.decide(charge, limits, options, this.refunds.pending(charge));
-    this.charges.set(result, charge);
-    return result;
+    try {
+      const result = await this.decide(charge, limits, options, this.refunds.pending(charge));
+      this.charges.set(result, charge);
+      const { numberTookEffect } = charge.identity;
+      if (numberTookEffect !== undefined) this.refunds.recordGiveUps(numberTookEffect);
+      return result;
+    } catch (error) {
+      if (charge.identity.number && error instanceof QuorateError && error.code === "superseded") return undefined;
+      throw error;
+    }
   }
 
   /**
@@ -125,12 +160,11 @@ class Decider {
     const usualMs = this.#transport.timeoutMs;
     const { timeoutMs = usualMs, onUnavailable = this.#onUnavailable, signal } = options;
     const choice = outageChoice(onUnavailable);
-    const send = () => this.#transport.send(Object.assign({}, call, { timeoutMs, signal }));
+    const sendNow = () => this.#transport.send(Object.assign({}, call, { timeoutMs, signal }));
+    const send = refund ? () => untilRefunded(refund, timeoutMs, signal).then(sendNow) : sendNow;
     const probe = () => this.#transport.send({ route: "peek", body: { limits }, isReadOnly: true, isProbe: true, timeoutMs: usualMs });
     try {
-      const isRefunding = refund && !(await within(refund.then(() => true), timeoutMs, signal));
       signal?.throwIfAborted();
-      if (isRefunding) throw new QuorateError("deadline", "an earlier call with this request ID is still being refunded");
       if (timeoutMs > usualMs) return decision(await send());
       return decision(await this.#transport.breaker.run(send, probe, timeoutMs === usualMs));
     } catch (error) {
@@ -141,19 +175,23 @@ class Decider {
   }
 
   /**
-   * Sends a check, and refunds it in the background if it may be charged although the caller gets no grant.
+   * Sends a check, and undoes it in the background if it may be charged although the caller gets no grant.
    * @param {Charge} charge
    * @param {Api.PeekOptions} options
-   * @returns {Promise<Api.Decision>}
+   * @returns {Promise<Api.Decision | undefined>} As from `charge`.
    */
   async #chargeOrUndo(charge, options) {
-    if (!charge.identity.isGenerated) charge.late = [];
+    const { identity } = charge;
+    if (this.refunds.needsLateAnswers(charge)) charge.late = [];
     try {
       const result = await this.charge(charge, options);
-      if (!result.allowed && isInDoubt(result)) void this.refunds.undo(charge);
+      // With `retry`, the doubt may be only about earlier calls, which have other numbers.
+      const mayHold = !identity.number || identity.mayHaveCharged || identity.mayBeCopied;
+      if (result && !result.allowed && isInDoubt(result) && mayHold) void this.refunds.undo(charge);
       return result;
     } catch (error) {
-      if (charge.identity.mayHaveCharged) void this.refunds.undo(charge);
+      const isConclusive = error instanceof QuorateError && !error.mayHaveCharged;
+      if (identity.mayHaveCharged || (identity.mayBeCopied && !isConclusive)) void this.refunds.undo(charge);
       throw error;
     }
   }

@@ -3,6 +3,7 @@
 /** @import * as Api from "../types.d.ts" */
 
 const { admitter } = require("./admission.js");
+const { ABANDON } = require("./client.js");
 const { sleep } = require("./time.js");
 
 /**
@@ -27,9 +28,24 @@ async function apply(admission, response) {
 /** @type {typeof Api.expressMiddleware} */
 function expressMiddleware(settings) {
   const admit = admitter("expressMiddleware", settings);
+  /** @type {Api.CheckingClient & { [ABANDON]?: (grant: Api.Decision) => void }} */
+  const client = settings.client;
+  const undoesGrants = settings.refundIfLate !== false;
+
+  /** @type {typeof apply} */
+  async function applyOrAbandon(admission, response) {
+    try {
+      return await apply(admission, response);
+    } catch (error) {
+      // Setting a header fails if other middleware has answered meanwhile, as after a timeout. The handler then never runs.
+      if (undoesGrants && admission.allowed && admission.decision) client[ABANDON]?.(admission.decision);
+      throw error;
+    }
+  }
+
   return (request, response, next) => {
     admit(/** @type {Parameters<typeof admit>[0]} */ (request), response)
-      .then((admission) => apply(admission, response))
+      .then((admission) => applyOrAbandon(admission, response))
       .then(
         (proceeds) => proceeds && next(),
         // Without an error, `next` would serve the request unchecked.

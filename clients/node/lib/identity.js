@@ -3,7 +3,10 @@
 // Invariant: all attempts of a call that may have been executed have the same kind of identity.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
+/** @import { Superseded } from "./attempt-number.js" */
+/** @import { Answer } from "./transport.js" */
 
+const { AttemptNumber, tookEffect } = require("./attempt-number.js");
 const { sha256 } = require("./keys.js");
 
 /** How long generated identities are keys after a refusal, before request IDs are tried again. */
@@ -31,6 +34,7 @@ const CONCLUSIVE = ["idempotency_key_reused", "full", "cost_above_max", "unknown
  * @property {boolean} [isOptional] Whether the call goes on without an identity if the cluster takes no request ID.
  * @property {boolean} [isDeferred] Whether the first attempt has no identity, and asks the gateway to refund a late grant.
  * @property {number} [waitMs] How long the call may wait. Its answers are kept that much longer.
+ * @property {Superseded[]} [supersedes] If present, a call with the application's request ID gets an attempt number.
  */
 
 class Identity {
@@ -45,6 +49,15 @@ class Identity {
   #hasFallenBack = false;
   /** Whether an attempt has failed after it may have been executed, and none has been answered since. */
   mayHaveCharged = false;
+  /** Whether a proxy may have sent a copy with this call's attempt number, which no error of the gateway covers. */
+  mayBeCopied = false;
+  /**
+   * Whether the call's attempt number has taken effect, if an answer has shown that.
+   * @type {boolean | undefined}
+   */
+  numberTookEffect;
+  /** The place of this ID in the chain of successors. */
+  position = 1;
 
   /**
    * Takes the identity from `options`, or generates one.
@@ -52,7 +65,8 @@ class Identity {
    * @param {Api.KeyedOptions} options
    * @param {Purpose} [purpose]
    */
-  constructor(shared, { requestId, requestTtlMs, retry = false, idempotencyKey }, { isOptional = false, isDeferred = false, waitMs } = {}) {
+  constructor(shared, { requestId, requestTtlMs, retry = false, idempotencyKey }, purpose = {}) {
+    const { isOptional = false, isDeferred = false, waitMs, supersedes } = purpose;
     const key = idempotencyKey ?? undefined;
     if (typeof retry !== "boolean") throw new TypeError(`retry must be a boolean, not ${typeof retry}`);
     if (requestId === undefined) {
@@ -72,6 +86,7 @@ class Identity {
     this.#shared = shared;
     this.text = requestId ?? key ?? crypto.randomUUID();
     this.isGenerated = requestId === undefined && key === undefined;
+    this.number = supersedes && requestId !== undefined ? new AttemptNumber(supersedes) : undefined;
     this.#isKey = this.isGenerated ? performance.now() < shared.usesKeysUntil : key !== undefined;
     this.#isOptional = isOptional;
     this.isDeferred = isDeferred;
@@ -94,7 +109,10 @@ class Identity {
    */
   async successor() {
     const requestId = `after:${await sha256(this.text)}`;
-    return new Identity(this.#shared, { requestId, requestTtlMs: this.#ttlMs, retry: this.#hasUnseenAttempt });
+    const next = new Identity(this.#shared, { requestId, requestTtlMs: this.#ttlMs, retry: this.#hasUnseenAttempt });
+    next.number = this.number;
+    next.position = this.position + 1;
+    return next;
   }
 
   /**
@@ -117,7 +135,7 @@ class Identity {
     if (this.#isKey) return { headers: { "idempotency-key": this.text } };
     const retry = isResent || this.#keepsDenial || undefined;
     // Without this header, `retry` would make even the error of a first attempt say that it may have charged.
-    const headers = { "quorate-attempt-only": "true" };
+    const headers = { "quorate-attempt-only": "true", ...this.number?.headers(this.position) };
     return { headers, members: { request_id: this.text, request_ttl_ms: this.#ttlMs, retry } };
   }
 
@@ -184,15 +202,18 @@ class Identity {
    */
   recordDelivery() {
     this.#hasUnseenAttempt ||= this.#shared.proxyRetries;
+    this.mayBeCopied = this.#shared.proxyRetries && this.number !== undefined;
   }
 
   /**
    * Records that the call has an answer. Only that shows that a refusal was about the request ID.
-   * @param {boolean} isFallback Whether the gateway has answered in place of the cluster, which may still execute the call.
+   * @param {Answer} answer
    * @returns {void}
    */
-  recordAnswer(isFallback) {
-    this.mayHaveCharged = isFallback;
+  recordAnswer(answer) {
+    // If the gateway has answered in place of the cluster, that may still execute the call.
+    this.mayHaveCharged = answer.body.degraded === true;
+    if (this.number) this.numberTookEffect = tookEffect(answer);
     if (this.#hasFallenBack) this.#shared.usesKeysUntil = performance.now() + PROBE_INTERVAL_MS;
   }
 }

@@ -16,6 +16,8 @@ const NAMED = [...CALL, "idempotencyKey"];
 const OVERRIDE = ["limit", "windowMs", "anchor", "capacity", "refill", "queue", "rate", "unlimited", "ttlMs", "reason"];
 const UNSCHEDULE = [...NAMED, "asOf"];
 const CHANGE = [...UNSCHEDULE, "at", "endPeriod"];
+/** Marks the options of a check that middleware makes under the application's request ID. */
+const FROM_MIDDLEWARE = Symbol("fromMiddleware");
 
 /**
  * Returns `options`. Throws unless it is an object, and each of its members is in one of `lists`.
@@ -48,4 +50,4 @@ function flag(options, name, otherwise) {
   return value;
 }
 
-module.exports = { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, KEYED, NAMED, OVERRIDE, PEEK, RESERVE, UNSCHEDULE, flag, only };
+module.exports = { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, FROM_MIDDLEWARE, KEYED, NAMED, OVERRIDE, PEEK, RESERVE, UNSCHEDULE, flag, only };

@@ -47,6 +47,7 @@ const LONGEST_TIMEOUT_MS = 3_600_000;
  * @property {Promise<Answer | QuorateError>[]} [late] If present, a request outlives the call, and its answer is put here.
  * @property {Identity} [identity]
  * @property {AbortSignal} [signal]
+ * @property {AbortSignal} [unsentSignal] In place of `signal`, cancels the call only while it cannot have been executed.
  */
 
 /** @typedef {import("./http/answers.js").Answer} Answer */
@@ -144,12 +145,13 @@ class Transport {
     const silenceMs = Math.max(timeoutMs, this.timeoutMs);
     const leftMs = () => Math.ceil(Math.max(start, this.#answeredAt) + silenceMs - this.#stalls.now());
     const isFull = this.#inFlight.queued >= MAX_QUEUED_CALLS && !call.isUrgent;
-    const admitted = isFull ? undefined : await this.#inFlight.enter(leftMs, call);
+    const signal = call.signal ?? call.unsentSignal;
+    const admitted = isFull ? undefined : await this.#inFlight.enter(leftMs, { signal, isUrgent: call.isUrgent });
     if (admitted) {
       if (leftMs() >= Math.min(SHORTEST_REPEAT_MS, timeoutMs / 4)) return [admitted, Math.min(timeoutMs, leftMs())];
       this.#inFlight.leave(admitted);
     }
-    call.signal?.throwIfAborted();
+    signal?.throwIfAborted();
     const error = isFull
       ? new QuorateError("queue_full", `${MAX_QUEUED_CALLS} calls are waiting for a connection; start fewer at once`)
       : new QuorateError("deadline", `no call got an answer in ${silenceMs} ms; the gateway or its cluster may be down`);
@@ -172,15 +174,17 @@ class Transport {
     /** @type {QuorateError | undefined} */
     let outage;
     for (let attempt = 1; ; attempt++) {
+      const unsentStop = mayHaveCharged ? undefined : call.unsentSignal;
+      unsentStop?.throwIfAborted();
       const own = identity?.attempt(mayHaveCharged || outage !== undefined);
       const body = JSON.stringify(own?.members ? Object.assign({}, call.body, own.members) : call.body);
       const headers = call.headers || own?.headers ? Object.assign({}, common, call.headers, own?.headers) : common;
       const index = this.#current;
-      const request = { call, url: this.#urls[index] + call.route, headers, body, timeoutMs, stop };
+      const request = { call, url: this.#urls[index] + call.route, headers, body, timeoutMs, stop, unsentStop };
       const result = await (call.late ? this.#postAndLinger(index, request, call.late) : this.#post(index, request));
       if (!(result instanceof QuorateError && result.isUnavailable)) this.#answeredAt = this.#stalls.now();
       if (!(result instanceof QuorateError)) {
-        identity?.recordAnswer(result.body.degraded === true);
+        identity?.recordAnswer(result);
         this.breaker.recordAnswer();
         if (result.body.degraded !== true) this.#inFlight.recordAnswer(admitted);
         return result;
@@ -220,7 +224,7 @@ class Transport {
   }
 
   /**
-   * Makes one attempt, outside any batch. If it is stopped, the request stays open for a while, and `late` gets its answer.
+   * Makes one attempt, outside any batch. If it is stopped once it is sent, it stays open for a while, and `late` gets its answer.
    * @param {number} index
    * @param {Attempt} attempt
    * @param {Promise<Outcome>[]} late
@@ -230,7 +234,7 @@ class Transport {
     const { stop } = attempt;
     if (stop.aborted) return noAnswer(attempt);
     const close = new Stop();
-    const answer = this.#post(index, { ...attempt, stop: close });
+    const answer = this.#post(index, { ...attempt, stop: close, unsentStop: stop });
     const result = await within(answer, Infinity, stop);
     if (result) return result;
     if (this.#lateConnections.tryAcquire()) {

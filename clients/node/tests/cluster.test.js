@@ -199,17 +199,21 @@ test("a repeat says how its grant has ended", async () => {
   await assert.rejects(client.refund(await client.check("fifty", "ended")), /no handle/);
 });
 
-test("the middleware charges several limits once for an ID, and anew after a refund", async (context) => {
+test("the middleware charges several limits once for an ID, and anew after all its refunds", async (context) => {
   const limits = [{ policy: "fifty", cost: 5 }, { policy: "two" }, { policy: () => undefined }];
   const app = express().use(expressMiddleware({ client, limits, key: () => "paid", requestId: (request) => request.query.id }));
-  let decision;
-  const url = await serve(context, app.get("/", (_, response) => response.json((decision = response.locals.quorate))));
+  const decisions = [];
+  app.get("/", (_, response) => {
+    decisions.push(response.locals.quorate);
+    response.json(response.locals.quorate);
+  });
+  const url = await serve(context, app);
   const get = async (id) => {
     const response = await fetch(`${url}/?id=${id}`);
     return [response.status, (await response.json()).replayed, (await client.peek("fifty", "paid", { cost: 0 })).used];
   };
   assert.deepEqual([await get("a"), await get("a")], [[200, undefined, 5], [200, true, 5]]);
-  assert.equal(await client.refund(decision), 2);
+  assert.deepEqual([await client.refund(decisions[1]), await client.refund(decisions[0])], [0, 2]);
   assert.deepEqual([await get("a"), await get("a")], [[200, undefined, 5], [200, true, 5]]);
   assert.deepEqual([await get("b".repeat(300)), await get("")], [[200, undefined, 10], [429, undefined, 10]]);
 });

@@ -18,6 +18,7 @@ const UNTRUSTED = /CERT|UNABLE_TO_VERIFY|^ERR_(SSL|TLS)_/;
  * @property {string} body
  * @property {number} timeoutMs
  * @property {Stop} stop Ends the attempt.
+ * @property {{ aborted: boolean }} [unsentStop] Once it has aborted, a single request that is not yet written never is.
  */
 
 /** @typedef {{ body: Record<string, any>, headers: Record<string, string> }} Answer The headers have lowercase names. */

@@ -34,8 +34,10 @@ const byteLength = builtin("node:buffer")?.Buffer.byteLength;
  * @returns {boolean}
  */
 function isBatchable({ call, headers, body }) {
+  // The headers of a batch apply to all its calls.
+  if (headers["idempotency-key"] !== undefined || headers["quorate-attempt"] !== undefined) return false;
   // An unpaired surrogate in one caller's key could make the gateway refuse the whole batch.
-  return ROUTES.has(call.route) && headers["idempotency-key"] === undefined && !body.includes("\\ud");
+  return ROUTES.has(call.route) && !body.includes("\\ud");
 }
 
 /**
@@ -47,6 +49,7 @@ function haveSameHeaders({ headers: one }, { headers: other }) {
   return (
     one.authorization === other.authorization &&
     one["quorate-attempt-only"] === other["quorate-attempt-only"] &&
+    one["quorate-max-delay-ms"] === other["quorate-max-delay-ms"] &&
     one["quorate-refund-if-late"] === other["quorate-refund-if-late"]
   );
 }
@@ -123,11 +126,12 @@ class Gateway {
 
   /** @param {Pending} pending */
   #sendOne(pending) {
-    const { call, url, headers, body, stop } = pending.attempt;
+    const { call, url, headers, body, stop, unsentStop } = pending.attempt;
     let head = { status: 0, headers: {} };
     let text = "";
     /** @type {Receiver} */
     const receiver = {
+      unsentStop,
       start: (status, received) => {
         head = { status, headers: received };
         this.#batching.recordOffer(received);

@@ -22,6 +22,7 @@ const MAX_RESPONSE_CHARACTERS = 64 * 2 ** 20;
  * @property {() => void} end
  * @property {(cause: unknown, isSent: boolean) => void} fail
  * @property {Stop} [unawaited] Once this has aborted, the process may exit before the response.
+ * @property {{ aborted: boolean }} [unsentStop] Once this has aborted, the request fails instead of being written.
  */
 
 /**
@@ -55,7 +56,7 @@ class Endpoint {
    * @returns {void}
    */
   post(route, headers, body, stop, receiver) {
-    if (stop.aborted) return receiver.fail(undefined, false);
+    if (stop.aborted || receiver.unsentStop?.aborted) return receiver.fail(undefined, false);
     const { protocol, hostname, port, path } = this.#url;
     /** @type {any} */
     let request;
@@ -86,6 +87,7 @@ class Endpoint {
     };
     const write = () => {
       if (isFinished) return;
+      if (receiver.unsentStop?.aborted) return fail(new Error("the call has ended"));
       if (!request.socket.writable || request.socket.readableEnded) return fail(new Error("the connection is closed"));
       clearTimeout(timer);
       isSent = true;

@@ -4,16 +4,16 @@
 // its last charge is undone, except that under the application's ID a grant in time stays for the repeat.
 "use strict";
 /** @import * as Api from "../../types.d.ts" */
+/** @import { Charge } from "../charge.js" */
 /** @import { Decider } from "../decider.js" */
-/** @import { Charge } from "../refunds.js" */
 /** @import { Slots } from "./slots.js" */
 /** @import { Waiters } from "./waiters.js" */
 
 const { limitBody, reservedBody, unlessFalse } = require("../bodies.js");
+const { isInDoubt } = require("../charge.js");
 const { QuorateError } = require("../error.js");
 const { Identity } = require("../identity.js");
 const { flag } = require("../options.js");
-const { isInDoubt } = require("../refunds.js");
 const { sleep, within } = require("../time.js");
 
 const DEFAULT_WAIT_MS = 10_000;
@@ -73,7 +73,7 @@ class Wait {
     this.#until = performance.now() + this.#waitMs;
     this.#charged = limits.map(route === "reserve" ? reservedBody : limitBody);
     this.#peeked = this.#charged.map((one) => ({ ...one, fixed: undefined }));
-    this.#identity = Identity.isIn(options) ? decider.identity(options, { waitMs: this.#waitMs }) : undefined;
+    this.#identity = Identity.isIn(options) ? decider.identity(options, { waitMs: this.#waitMs, supersedes: ["denied"] }) : undefined;
     this.limits = limits;
     this.content = JSON.stringify(this.#peeked);
     this.signal = options.signal;
@@ -98,7 +98,7 @@ class Wait {
       const result = await waiters.run(this);
       const delayMs = result.ended ? 0 : (result.delayMs ?? 0);
       const leftMs = this.#last?.leftMs ?? Infinity;
-      // The cluster cannot always deny a late slot: a reservation has no `max_delay_ms`, and under an ID that is constant.
+      // The cluster cannot always deny a late slot: under an ID `max_delay_ms` is constant, and old gateways bound no reservation.
       const isLate = delayMs > leftMs && !(this.#identity && result.replayed);
       if (isLate) isKept = false;
       else if (delayMs > 0) await sleep(delayMs, this.signal);
@@ -132,13 +132,25 @@ class Wait {
       this.signal?.throwIfAborted();
       this.mayReplay = this.#identity !== undefined;
       const result = await this.#slots.track(this.#charge(peeked));
-      if (!this.#identity || result.allowed || result.degraded) return result;
-      if (!result.replayed) {
+      if (result && (!this.#identity || result.allowed || result.degraded)) return result;
+      if (result && !result.replayed) {
         this.mayReplay = false;
         return result;
       }
-      this.#identity = await this.#identity.successor();
+      this.#identity = await this.#identity?.successor();
     }
+  }
+
+  /**
+   * Returns whether the call is a reservation that may take a slot of a leaky bucket.
+   * @param {Api.Decision | undefined} peeked
+   * @returns {boolean}
+   */
+  #isPaced(peeked) {
+    if (this.#route !== "reserve") return false;
+    // Only a peek shows a leaky bucket. Without one, any fixed limit may be one.
+    if (this.#identity) return this.limits.some((one) => one.fixed);
+    return Boolean(peeked?.limits.some((one) => one.delayMs !== undefined && !one.shadow));
   }
 
   /**
@@ -155,35 +167,33 @@ class Wait {
       const needsHandle = Boolean(refundable || (this.signal && !this.#identity));
       return { limits, max_delay_ms: delayMs, refundable: unlessFalse(needsHandle) };
     }
-    // Only a peek shows a leaky bucket. Without one, any fixed limit may be one.
-    const isPaced = this.#identity
-      ? this.limits.some((one) => one.fixed)
-      : peeked?.limits.some((one) => one.delayMs !== undefined && !one.shadow);
     const ownMs = ttlMs ?? RESERVATION_TTL_MS;
     // The gateway must see a bad value as it is.
     const isValid = Number.isInteger(ownMs) && ownMs > 0 && ownMs <= LONGEST_RESERVATION_TTL_MS;
-    return { limits, ttl_ms: isPaced && isValid ? Math.min(ownMs + delayMs, LONGEST_RESERVATION_TTL_MS) : ttlMs };
+    return { limits, ttl_ms: this.#isPaced(peeked) && isValid ? Math.min(ownMs + delayMs, LONGEST_RESERVATION_TTL_MS) : ttlMs };
   }
 
   /**
-   * Sends a charge, and repeats it while its outcome is unknown. An attempt ignores the signal, so that its grant is seen.
+   * Sends a charge, and repeats it while its outcome is unknown. Once sent, it ignores the signal, so that its grant is seen.
    * @param {Api.Decision | undefined} peeked
-   * @returns {Promise<Api.Decision>}
+   * @returns {Promise<Api.Decision | undefined>} Undefined if the call must move on to its ID's successor.
    */
   async #charge(peeked) {
     const { leftMs } = this;
     const identity = this.#identity ?? this.#decider.identity({});
-    const charge = { route: this.#route, body: this.#body(peeked, leftMs), identity };
+    /** @type {Charge} */
+    const charge = { route: this.#route, body: this.#body(peeked, leftMs), identity, unsentSignal: this.signal };
     const { timeoutMs = this.#decider.operationTimeoutMs, onUnavailable } = this.#options;
     const lastRepeatAt = performance.now() + identity.longestTimeoutMs;
     const mayRepeat = () => this.leftMs > 0 && performance.now() < lastRepeatAt;
     for (;;) {
+      if (this.#isPaced(peeked)) charge.headers = { "quorate-max-delay-ms": `${Math.min(this.leftMs, LONGEST_DELAY_MS)}` };
       try {
         const result = await this.#decider.charge(charge, { timeoutMs, onUnavailable });
-        if (!result.degraded && !result.allowed) this.#last = undefined;
+        if (!result || (!result.degraded && !result.allowed)) this.#last = undefined;
         else if (isInDoubt(result)) this.#last = { charge, leftMs };
         else if (result.allowed && !result.cause) this.#last = { charge, leftMs, grant: result, answeredAt: Date.now() };
-        if (result.allowed || !this.#last) return result;
+        if (result?.allowed || !this.#last) return result;
         if (!mayRepeat()) {
           if (!this.#identity) await this.#undo();
           return result;
@@ -200,7 +210,7 @@ class Wait {
   }
 
   /**
-   * Refunds the last charge. It waits for that only if the cluster has been answering.
+   * Gives up or refunds the last charge. It waits for that only if the cluster has been answering.
    * @returns {Promise<void>}
    */
   async #undo() {

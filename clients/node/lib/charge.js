@@ -1,0 +1,59 @@
+// A check or a reservation that has an identity, and the requests that undo it.
+"use strict";
+/** @import * as Api from "../types.d.ts" */
+/** @import { QuorateError } from "./error.js" */
+/** @import { Identity } from "./identity.js" */
+/** @import { Answer } from "./transport.js" */
+
+/**
+ * @typedef {object} Charge It is safe to send again.
+ * @property {string} route
+ * @property {Record<string, any>} body
+ * @property {Identity} identity
+ * @property {Record<string, string>} [headers]
+ * @property {Promise<Answer | QuorateError>[]} [late] Collects the answers that the call has stopped waiting for.
+ * @property {AbortSignal} [unsentSignal] Cancels the charge only while it cannot have been executed.
+ * @property {boolean} [isMiddleware] Whether middleware has made it under the application's ID.
+ */
+
+/** The refusals of a gateway without the route, of a cluster below version 7, and of a proxy that does not forward it. */
+const NO_GIVE_UPS = ["not_found", "unsupported", "protocol"];
+
+/**
+ * Returns the body of `/v1/refund` for a check, unless it has no request ID.
+ * @param {Charge} charge
+ * @returns {object | undefined}
+ */
+function refundBody({ route, body, identity }) {
+  const { members } = identity.attempt(true);
+  return route === "check" && members ? { check: { ...body, ...members } } : undefined;
+}
+
+/**
+ * Returns the body of `/v1/give-up` for a charge that has an attempt number.
+ * @param {Charge} charge
+ * @returns {object}
+ */
+function giveUpBody({ route, body, identity }) {
+  return { attempt: identity.number?.text, [route]: { ...body, ...identity.attempt(true).members, retry: undefined } };
+}
+
+/**
+ * Returns whether the error of a give-up means that only a refund can undo the charge.
+ * @param {any} error
+ * @returns {boolean}
+ */
+function lacksGiveUps(error) {
+  return NO_GIVE_UPS.includes(error?.code);
+}
+
+/**
+ * Returns whether the cluster may have charged a call whose result does not say so.
+ * @param {Api.Decision} result
+ * @returns {boolean}
+ */
+function isInDoubt({ decidedBy, cause }) {
+  return decidedBy === "local" || decidedBy === "fail_open" || Boolean(cause?.mayHaveCharged);
+}
+
+module.exports = { giveUpBody, isInDoubt, lacksGiveUps, refundBody };
