@@ -127,6 +127,10 @@ pub const SESSION_IDLE: Micros = Micros(3600 * 1_000_000);
 pub const IDEMPOTENCY_TTL: Micros = Micros(600 * 1_000_000);
 /// The times for which a caller may have the answer to a request ID kept: 10 seconds to 24 hours.
 pub const REQUEST_TTL: std::ops::RangeInclusive<Micros> = Micros(10 * 1_000_000)..=Micros(24 * 3600 * 1_000_000);
+/// The maximum number of attempts that hold the grant of one request ID. One more pins the charge.
+pub(crate) const HOLDERS: usize = 16;
+/// The maximum number of given-up attempts that one request ID remembers. The oldest is dropped first.
+pub(crate) const GIVEN_UP_ATTEMPTS: usize = 64;
 /// The maximum length of the name under which a principal's idempotency records are counted, in bytes.
 pub const PRINCIPAL_BYTES: usize = 256;
 /// The default maximum number of keys per shard.

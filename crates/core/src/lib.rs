@@ -44,8 +44,8 @@ pub use answer::{Answer, Applied, CommandResult, Decision, LimitAnswer, Mark, Re
 pub use codec::DecodeError;
 pub use codec::entry::EntryError;
 pub use command::{Assign, Bounds, Charge, Check, CommandList, FrameId, Limit, Named, ShardCommand};
+pub use command::{AttemptStep, Credit, CreditChange, Credited, Erase, Expiry, RecordClass, Resize, Rollback};
 pub use command::{CheckCommand, CheckKind, IdempotencyKey, Idempotent, LimitOptions, RecordOptions, Retention};
-pub use command::{Credit, CreditChange, Credited, Erase, Expiry, RecordClass, Resize, Rollback};
 #[allow(deprecated)]
 pub use compat::names::*;
 pub use digest::Digest;

@@ -439,6 +439,22 @@ faults! {
     RollbackMissesOwnBatch,
     /// A rollback counts charges with its grant's stamp as later, so it returns too little. Breaks "All or nothing".
     RollbackCountsOwnCharge,
+    /// A give-up refunds a grant that another attempt holds. Breaks "Billed equals served".
+    GiveUpIgnoresHolders,
+    /// A repeat does not move on from a grant that was given up, and is served on it. Breaks "Billed equals served".
+    RepeatServedOnRefundedGrant,
+    /// A client's unary call ends after a few rounds if no node responds. Breaks "Billed equals served".
+    UnaryCallQuitsEarly,
+    /// A call with a request ID is still sent after its caller was refused. Breaks "Billed equals served".
+    RefusedCallSentLater,
+    /// A give-up of an unused ID is not stored, so the call that it overtook is charged. Breaks "Billed equals served".
+    EarlyGiveUpForgotten,
+    /// An abandoned check on several shards is refunded only on the first. Breaks "Billed equals served".
+    GiveUpRefundsFirstPart,
+    /// A finished call gives up its first ID instead of the successor that it holds. Breaks "Billed equals served".
+    GiveUpNamesFirstId,
+    /// A successor's ID depends on the attempt number, so each repeat pays for its own. Breaks "Billed equals served".
+    SuccessorPerAttempt,
 }
 
 impl Planted {

@@ -55,6 +55,13 @@ pub const DENIALS_FULL: &str = "the call would be denied, but the caller's store
                                 an idempotency key, a request ID with `retry`, or keys on several shards";
 /// A session's frame has a request ID that the shard has answered before.
 pub(crate) const REPEATED: &str = "the request ID has a stored answer; get it from the service quorate.v1.Requests";
+/// An attempt arrives after its give-up.
+#[doc(hidden)]
+pub const GIVEN_UP: &str = "the attempt has been given up, and nothing was charged; use a new number for each call";
+/// An attempt that moves on finds its request ID superseded.
+#[doc(hidden)]
+pub const SUPERSEDED: &str =
+    "the request ID's answer no longer stands, and nothing was charged; send the call with the ID's successor";
 /// The command needs [`ShardVersion::REQUEST_IDS`].
 const NEEDS_REQUEST_IDS: &str = "the operation needs cluster version 5; run `quorate cluster upgrade`";
 /// A handle is used again with another digest.
@@ -108,6 +115,8 @@ pub const WINDOW_UNDER_CREDITS: &str =
     "under a policy with credits, an override cannot set a window, or an anchor that ends; assign a plan instead";
 /// The command needs version 6.
 const NEEDS_CREDITS: &str = "the operation needs cluster version 6; run `quorate cluster upgrade`";
+/// The command needs version 7.
+const NEEDS_HOLDERS: &str = "the operation needs cluster version 7; run `quorate cluster upgrade`";
 
 /// Returns the reason why a shard at `version` refuses a command of a later one.
 #[doc(hidden)]
@@ -116,7 +125,8 @@ pub fn needs_upgrade(version: ShardVersion) -> &'static str {
         ShardVersion::FIRST => NEEDS_UPGRADE,
         ShardVersion::ESCROW => NEEDS_SHARES,
         ShardVersion::SHARES => NEEDS_REQUEST_IDS,
-        _ => NEEDS_CREDITS,
+        ShardVersion::REQUEST_IDS => NEEDS_CREDITS,
+        _ => NEEDS_HOLDERS,
     }
 }
 
@@ -132,6 +142,7 @@ pub enum Reason {
     HandleExpired,
     RecordsFull,
     StaleChange,
+    Superseded,
 }
 
 impl Reason {
@@ -144,6 +155,7 @@ impl Reason {
             HANDLE_EXPIRED => Reason::HandleExpired,
             KEYS_FULL | HANDLES_FULL | DENIALS_FULL => Reason::RecordsFull,
             STALE_CHANGE | STALE_REVISION => Reason::StaleChange,
+            SUPERSEDED => Reason::Superseded,
             _ => return None,
         })
     }

@@ -53,6 +53,8 @@ impl ShardVersion {
     pub(crate) const PACED_SPLITS: ShardVersion = ShardVersion(6);
     /// The first version in which a rollback differs from a refund.
     pub const ROLLBACKS: ShardVersion = ShardVersion(7);
+    /// The first version in which the record of a request ID knows the attempts that hold its grant.
+    pub const HOLDERS: ShardVersion = ShardVersion(7);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(7);
 

@@ -25,6 +25,8 @@ pub const UNSUPPORTED: &str = "unsupported";
 pub const STALE_REVISION: &str = "stale_revision";
 /// The key that is to be erased has recorded totals or a balance.
 pub const NEEDS_FORCE: &str = "needs_force";
+/// The call must be sent with its request ID's successor.
+pub const SUPERSEDED: &str = "superseded";
 
 /// The response header, with the value `true`, of an answer that was stored for an earlier call.
 pub const REPLAYED: &str = "quorate-replayed";

@@ -373,7 +373,7 @@ pub(crate) mod invalid {
     pub(crate) const POLICIES: &str = "a policy set must list valid policies in ascending order of ID";
     const OTHER: &str = "the command is not valid";
 
-    const ALL: [&str; 36] = [
+    const ALL: [&str; 38] = [
         OTHER,
         NO_LIMITS,
         TOO_MANY_LIMITS,
@@ -410,6 +410,8 @@ pub(crate) mod invalid {
         reasons::WINDOW_UNDER_CREDITS,
         reasons::STALE_REVISION,
         reasons::ERASE_NEEDS_FORCE,
+        reasons::GIVEN_UP,
+        reasons::SUPERSEDED,
     ];
 
     pub(super) fn number(why: &str) -> u64 {

@@ -2,9 +2,10 @@
 //!
 //! ```text
 //! commands   = count:uint  (place:uint  kind:uint  part(body))*
-//! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int | 3 ttl:int)  (0 | item)  [options]
+//! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int | 3 ttl:int)  (0 | item)  [options]   options: version 4
 //! item       = 1 basic command  |  2 other
-//! options    = owner:text  flags:byte  (reserve:int)?  (follow-up:16)?  [(home:fixed)?  layout:uint]   version 4
+//! options    = owner:text  flags:byte  (reserve:int)?  (follow-up:16)?  [(home:fixed)?  layout:uint]  [attempt]
+//! attempt    = (0 | 1 | 2) number:fixed  |  3 time:fixed                                               version 7
 //! named      = item  (name:part)?*                                                one name per key     version 4
 //! adjust     = policy:uint  fingerprint  units:int  [(window:int)?]                  the window needs version 4
 //! resize     = generation:uint  bound:uint × 4                                                         version 5
@@ -29,8 +30,8 @@ use super::group::{get_charges, get_command, get_receipt, put_charges, put_comma
 use super::overrides::{get_override, put_override};
 use super::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
 use crate::command::{
-    Assign, AssignKind, Erase, IdempotencyKey, Idempotent, Named, RecordOptions, Resize, Retention, Rollback,
-    ShardCommand,
+    Assign, AssignKind, AttemptStep, Erase, IdempotencyKey, Idempotent, Named, RecordOptions, Resize, Retention,
+    Rollback, ShardCommand,
 };
 use crate::ids::{PolicyId, Term};
 use crate::key::Fingerprint;
@@ -65,6 +66,8 @@ const SKIPS_DENIAL: u8 = 4;
 const PROVISIONAL: u8 = 8;
 const CLASS_SHIFT: u8 = 4;
 const IS_ROLLBACK: u8 = 128;
+/// This needs version 7.
+const ATTEMPT: u8 = 64;
 
 const MIN_COMMAND_BYTES: usize = 6;
 
@@ -278,6 +281,7 @@ fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
         provisional,
         class,
         is_rollback,
+        attempt,
     }) = command.options()
     {
         let is_routed = home.is_some() || *layout > 0;
@@ -289,6 +293,7 @@ fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
                 | flag(*skips_denial, SKIPS_DENIAL)
                 | flag(*provisional, PROVISIONAL)
                 | flag(*is_rollback, IS_ROLLBACK)
+                | flag(attempt.is_some(), ATTEMPT)
                 | (*class as u8) << CLASS_SHIFT,
         );
         put_optional(out, reserve.map(|lifetime| lifetime.0), put_int);
@@ -297,6 +302,30 @@ fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
             put_optional(out, *home, put_fixed);
             put_uint(out, (*layout).into());
         }
+        if let Some(step) = attempt {
+            put_attempt(out, *step);
+        }
+    }
+}
+
+fn put_attempt(out: &mut Vec<u8>, step: AttemptStep) {
+    let (kind, value) = match step {
+        AttemptStep::Hold(number) => (0, number),
+        AttemptStep::HoldOrMoveOn(number) => (1, number),
+        AttemptStep::GiveUp(number) => (2, number),
+        AttemptStep::Supersede(at) => (3, at.0.cast_unsigned()),
+    };
+    out.push(kind);
+    put_fixed(out, value);
+}
+
+fn get_attempt(body: &mut Reader<'_>) -> Result<AttemptStep, DecodeError> {
+    match (body.byte()?, body.fixed()?) {
+        (0, number) => Ok(AttemptStep::Hold(number)),
+        (1, number) => Ok(AttemptStep::HoldOrMoveOn(number)),
+        (2, number) => Ok(AttemptStep::GiveUp(number)),
+        (3, at) => Ok(AttemptStep::Supersede(Stamp(at.cast_signed()))),
+        _ => Err(DecodeError::OutOfBounds("an attempt's step")),
     }
 }
 
@@ -326,7 +355,8 @@ fn get_idempotent(body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
     };
     let [transient, skips_denial, provisional, is_rollback] =
         [TRANSIENT, SKIPS_DENIAL, PROVISIONAL, IS_ROLLBACK].map(|flag| flags & flag != 0);
-    let class = record_class((flags & !IS_ROLLBACK) >> CLASS_SHIFT)?;
+    let class = record_class((flags & !(IS_ROLLBACK | ATTEMPT)) >> CLASS_SHIFT)?;
+    let attempt = if flags & ATTEMPT != 0 { Some(get_attempt(body)?) } else { None };
     Ok(command.with_record_options(RecordOptions {
         owner,
         transient,
@@ -338,6 +368,7 @@ fn get_idempotent(body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
         provisional,
         class,
         is_rollback,
+        attempt,
     }))
 }
 

@@ -87,6 +87,22 @@ impl RecordClass {
     pub(crate) const ALL: [RecordClass; 3] = [RecordClass::Grant, RecordClass::Denial, RecordClass::Release];
 }
 
+/// The effect of a command on the attempts of its request ID, each of which has a random number. Needs
+/// [`ShardVersion::HOLDERS`]. Not part of the stable API.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AttemptStep {
+    /// The attempt holds the grant, new or replayed. The command is refused if the attempt has been given up.
+    Hold(u64),
+    /// The same, but the command is also refused if the ID is superseded.
+    HoldOrMoveOn(u64),
+    /// In place of a claim: the attempt neither holds nor charges from now on.
+    GiveUp(u64),
+    /// In place of a claim: the ID's successor replaces the answer that was stored at this time.
+    Supersede(Stamp),
+}
+
 /// The owner of an idempotency record, and its link to a *follow-up*: the record of the one command that corrects a
 /// grant, or that decides a claimed request. Needs [`ShardVersion::SHARES`].
 ///
@@ -131,6 +147,9 @@ pub struct RecordOptions {
     /// If set, a refund that leaves charges in recorded totals answers with a decision that has one limit for each.
     #[doc(hidden)]
     pub is_rollback: bool,
+    /// Applies only to a request ID. A check or a claim without it pins the charge.
+    #[doc(hidden)]
+    pub attempt: Option<AttemptStep>,
 }
 
 impl RecordOptions {
@@ -149,12 +168,18 @@ impl RecordOptions {
             provisional: false,
             class: RecordClass::Grant,
             is_rollback: false,
+            attempt: None,
         }
     }
 
     /// Returns the principal that owns the record.
     pub fn owner(&self) -> &str {
         &self.owner
+    }
+
+    /// Returns an upper bound on the encoded size of the owner and the attempt.
+    pub(super) fn max_extra_bytes(&self) -> usize {
+        self.owner.len() + if self.attempt.is_some() { 9 } else { 0 }
     }
 
     /// Makes the command the follow-up of the grant or claim with this `receipt`.
@@ -205,6 +230,7 @@ impl Idempotent {
 
     pub(super) fn min_version(&self) -> ShardVersion {
         let own = match &self.options {
+            Some(options) if options.attempt.is_some() => ShardVersion::HOLDERS,
             _ if self.is_request() => ShardVersion::REQUEST_IDS,
             Some(options) if options.skips_denial || options.provisional || options.class != RecordClass::Grant => {
                 ShardVersion::REQUEST_IDS
@@ -214,6 +240,13 @@ impl Idempotent {
             None => ShardVersion::ESCROW,
         };
         self.command().map_or(own, |command| command.min_version().max(own))
+    }
+
+    /// Makes a check pin its charge, instead of holding it.
+    pub(super) fn drop_hold(&mut self) {
+        if let Some(options) = &mut self.options {
+            options.attempt.take_if(|step| matches!(step, AttemptStep::Hold(_) | AttemptStep::HoldOrMoveOn(_)));
+        }
     }
 
     pub(super) fn new(key: IdempotencyKey, command: Option<ShardCommand>) -> Self {

@@ -13,7 +13,7 @@ pub use self::check::{CheckCommand, CheckKind, LimitOptions};
 pub(crate) use self::check::{StoredOptions, any_check};
 pub use self::credits::{Credit, CreditChange, Credited, Expiry};
 pub(crate) use self::idempotency::follow_up_id;
-pub use self::idempotency::{IdempotencyKey, Idempotent, RecordClass, RecordOptions, Retention};
+pub use self::idempotency::{AttemptStep, IdempotencyKey, Idempotent, RecordClass, RecordOptions, Retention};
 pub(crate) use self::plans::AssignKind;
 pub use self::plans::{Assign, Erase, Named};
 pub use self::rollback::Rollback;

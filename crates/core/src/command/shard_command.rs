@@ -325,6 +325,7 @@ impl ShardCommand {
     pub fn downgrade_to(&mut self, version: ShardVersion) {
         match *self {
             Self::Rollback(ref rollback) if version < ShardVersion::ROLLBACKS => *self = rollback.refund.clone(),
+            Self::Idempotent(ref mut command) if version < ShardVersion::HOLDERS => command.drop_hold(),
             _ if version == ShardVersion::FIRST => self.downgrade(),
             Self::Clear { policy, key } if version < ShardVersion::SUBSCRIPTIONS => {
                 *self = Self::ResetAndCount { policy, key }
@@ -388,7 +389,7 @@ impl ShardCommand {
 
     fn max_operation_bytes(&self) -> usize {
         let wrapper = match self {
-            Self::Idempotent(command) => 80 + command.options().map_or(0, |options| 48 + options.owner.len()),
+            Self::Idempotent(command) => 80 + command.options().map_or(0, |options| 48 + options.max_extra_bytes()),
             _ => 0,
         };
         let inner = if let Self::Idempotent(command) = self { command.command() } else { Some(self) };

@@ -70,6 +70,7 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Requests/Adjust"), CLIENTS),
     (Call("/quorate.v1.Requests/Block"), CLIENTS),
     (Call("/quorate.v1.Requests/RefundCheck"), CLIENTS),
+    (Call("/quorate.v1.Requests/GiveUp"), CLIENTS),
     (Call("/quorate.v1.Requests/RefundHandle"), CLIENTS),
     (Call("/quorate.v1.Requests/SettleHandle"), CLIENTS),
     (Call("/quorate.v1.Requests/RenewHandle"), CLIENTS),

@@ -80,6 +80,8 @@ impl Feature {
     pub(crate) const SYNC: Feature = Feature { version: 6, name: "syncing a plan" };
     /// Erasing a key.
     pub(crate) const ERASURE: Feature = Feature { version: 6, name: "erasing a key" };
+    /// The holders of a request ID's grant, and their give-ups.
+    pub(crate) const HOLDERS: Feature = Feature { version: 7, name: "giving up an attempt" };
     /// The authors, messages and earlier definitions in the history of policy changes.
     pub const REVISIONS: Feature = Feature { version: 3, name: "keeping messages and earlier versions of policies" };
 

@@ -5,16 +5,16 @@
 use bytes::Bytes;
 use quorate_core::reasons::Reason;
 use quorate_core::{
-    Answer, Charge, Check, CheckKind, CommandResult, Cost, Fingerprint, HashRange, IdempotencyKey, Limit, LimitOptions,
-    Micros, PolicyId, Receipt, RecordClass, RecordOptions, Refusal, Retention, Shard, ShardCommand, ShardId,
-    ShardVersion, Stamp, reasons,
+    Answer, AttemptStep, Charge, Check, CheckKind, CommandResult, Cost, Fingerprint, HashRange, IdempotencyKey, Limit,
+    LimitOptions, Micros, PolicyId, Receipt, RecordClass, RecordOptions, Refusal, Retention, Shard, ShardCommand,
+    ShardId, ShardVersion, Stamp, reasons,
 };
 use quorate_proto::convert::{mark_from_wire, pack_answers, receipt_from_wire};
 use quorate_proto::trailers;
 use quorate_proto::v1::ended::Cause;
 use quorate_proto::v1::idempotency_record::Retention as WireRetention;
 use quorate_proto::v1::node_command::Command as WireCommand;
-use quorate_proto::v1::record_options::Class;
+use quorate_proto::v1::record_options::{Attempt, Class};
 use quorate_proto::v1::{self, ErrorCode};
 
 use super::forward::errors::DIVIDED;
@@ -112,6 +112,10 @@ impl Record {
         {
             return Err(upgrading(shard));
         }
+        let attempt = command.options.as_ref().and_then(|options| options.attempt);
+        if version < ShardVersion::HOLDERS && matches!(attempt, Some(Attempt::GivesUp(_) | Attempt::SupersedesUs(_))) {
+            return Err(upgrading(shard));
+        }
         let options = match &command.options {
             Some(wire) if version >= ShardVersion::SHARES => {
                 Some(options_from_wire(wire, home, key.is_none(), version)?)
@@ -161,6 +165,14 @@ fn options_from_wire(
             Class::Denial => RecordClass::Denial,
             Class::Release => RecordClass::Release,
         };
+    }
+    if version >= ShardVersion::HOLDERS {
+        options.attempt = wire.attempt.map(|attempt| match attempt {
+            Attempt::Holds(number) => AttemptStep::Hold(number),
+            Attempt::HoldsOrMovesOn(number) => AttemptStep::HoldOrMoveOn(number),
+            Attempt::GivesUp(number) => AttemptStep::GiveUp(number),
+            Attempt::SupersedesUs(us) => AttemptStep::Supersede(Stamp(us)),
+        });
     }
     if let Some(receipt) = &wire.follows {
         options.follow(&receipt_from_wire(Some(receipt)).map_err(|_| malformed("receipt"))?);
@@ -268,6 +280,7 @@ pub(super) fn reply(
             Some(Reason::HandleSpent) => trailers::HANDLE_SPENT,
             Some(Reason::HandleExpired) => trailers::HANDLE_EXPIRED,
             Some(Reason::RecordsFull) => trailers::IDEMPOTENCY_FULL,
+            Some(Reason::Superseded) => trailers::SUPERSEDED,
             Some(Reason::PartlyCorrected | Reason::StaleChange) | None => "",
         },
         _ => "",
@@ -280,8 +293,19 @@ pub(super) fn reply(
         range: Some(range_to_wire(shard.range_at(result.receipt.index))),
         current_range: Some(range_to_wire(shard.arc())),
         has_other_permits: has_other_permits(shard, result, &command.permits),
+        now_us: shard.stamp().0,
         ..v1::KeysReply::default()
     };
+    let attempt = command.options.as_ref().and_then(|options| options.attempt);
+    let is_give_up = matches!(attempt, Some(Attempt::GivesUp(_)));
+    if is_give_up {
+        // The sweep after a split may have dropped the record.
+        ensure_owned(shard, home)?;
+    }
+    if let Some(record) = command.record.as_ref().filter(|_| replayed || is_give_up) {
+        // The shard may have applied later entries. They cannot abandon a grant that this command holds.
+        reply.is_abandoned = shard.is_abandoned(record_from_wire(record)?.id);
+    }
     if let Some(WireCommand::Settle(settlement)) = &command.command {
         reply.allowance = allowance_after(shard, settlement);
     }

@@ -72,6 +72,7 @@ impl Requester<'_> {
             let record = self.record(request, &content.limits[0].key, CHECK, &content);
             let record = record.map_err(|problem| error(ErrorCode::Invalid, problem.to_string()))?;
             options.skips_denial = !request.retry;
+            options.attempt = request.hold();
             commands[at].1 = command.once(record).ok_or_else(unsuitable)?.with_record_options(options.clone());
         }
         Ok(())

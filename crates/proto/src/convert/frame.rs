@@ -241,7 +241,14 @@ impl FramePacker {
 
     /// Adds a reservation: a check whose charge can be settled until `ttl` has passed.
     pub fn reserve(&mut self, place: u32, limits: &[LimitRef<'_>], ttl: Micros) {
-        self.operation(place, Operation::Reserve(reserve_to_wire(limits, ttl)));
+        self.reserve_within(place, limits, ttl, None);
+    }
+
+    /// Like [`reserve`](Self::reserve), with the longest delay that a leaky bucket may impose.
+    #[doc(hidden)]
+    pub fn reserve_within(&mut self, place: u32, limits: &[LimitRef<'_>], ttl: Micros, max_delay: Option<Micros>) {
+        let max_delay_us = encode_duration(max_delay);
+        self.operation(place, Operation::Reserve(v1::Reserve { max_delay_us, ..reserve_to_wire(limits, ttl) }));
     }
 
     /// Like [`reserve`](Self::reserve), with the limit that the caller brings, if any, for each element of `limits`.
@@ -357,7 +364,7 @@ fn reserve_to_wire(limits: &[LimitRef<'_>], ttl: Micros) -> v1::Reserve {
         cost: limit.cost.get(),
         ..v1::Limit::default()
     };
-    v1::Reserve { limits: limits.iter().map(limit).collect(), ttl_us: ttl.0, lease: false }
+    v1::Reserve { limits: limits.iter().map(limit).collect(), ttl_us: ttl.0, ..v1::Reserve::default() }
 }
 
 fn charges_to_wire(charges: &[ChargeRef<'_>]) -> Vec<v1::Charge> {

@@ -1,6 +1,6 @@
 //! Request IDs: their validation, and their place in a frame.
 
-use quorate_core::{Micros, Retention, caps};
+use quorate_core::{AttemptStep, Micros, Retention, caps};
 
 use super::Malformed;
 use super::frame::checks;
@@ -22,6 +22,12 @@ impl v1::RequestId {
             return Err(Malformed::new("request_ttl", format!("got {ttl}; expected 10 seconds to 24 hours")));
         }
         Ok(Retention::key_for(ttl))
+    }
+
+    /// Returns the step that makes the call a holder of its grant, if it has an attempt number.
+    pub fn hold(&self) -> Option<AttemptStep> {
+        let v1::Attempt { number, moves_on, .. } = self.attempt?;
+        Some(if moves_on { AttemptStep::HoldOrMoveOn(number) } else { AttemptStep::Hold(number) })
     }
 }
 

@@ -309,7 +309,8 @@ fn unpack_reserve<E>(
         let (policy, cost) = (PolicyId(limit.policy), cost("limits.cost", 0, limit.cost)?);
         limits.push(Limit { policy, key: hash(policy, &limit.key)?, cost });
     }
-    let (check, ttl) = (Check { limits, peek: false, max_delay: None }, ttl(reserve.ttl_us)?);
+    let max_delay = decode_duration("max_delay_us", 0, reserve.max_delay_us)?;
+    let (check, ttl) = (Check { limits, peek: false, max_delay }, ttl(reserve.ttl_us)?);
     let options = reserve.limits.iter().map(v1::Limit::options).collect::<Result<OptionList, _>>()?;
     if (!allows_limits || reserve.lease) && !options.iter().all(LimitOptions::is_empty) {
         let problem = "allowed only in `reserve_with_limits` or `reserve_with_options`, and not for a lease";

@@ -681,6 +681,29 @@ pub struct RequestId {
     /// True if an earlier attempt may still arrive. A denial is then stored too.
     #[prost(bool, tag = "3")]
     pub retry: bool,
+    /// For a check or a reservation. Without it, the call's grant is never given up. Ignored below cluster version 7.
+    #[prost(message, optional, tag = "4")]
+    pub attempt: ::core::option::Option<Attempt>,
+}
+/// One caller's use of a request ID. A call that receives a grant, new or replayed, *holds* it until `Requests.GiveUp`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Attempt {
+    /// A random number that the call's resends and successors share.
+    #[prost(fixed64, tag = "1")]
+    pub number: u64,
+    /// If true, the call fails with the reason `superseded` if the caller must move on to the ID's successor: all holders have
+    /// given the stored grant up, another call has moved on, or one of the cases below applies.
+    #[prost(bool, tag = "2")]
+    pub moves_on: bool,
+    /// The stored grant has been refunded in full.
+    #[prost(bool, tag = "3")]
+    pub after_refund: bool,
+    /// The stored answer is a denial.
+    #[prost(bool, tag = "4")]
+    pub after_denial: bool,
+    /// The stored answer is a denial whose `retry_after` has passed.
+    #[prost(bool, tag = "5")]
+    pub after_lapsed_denial: bool,
 }
 /// The request ID of a check that is no peek, and whose keys are equal or have one `{tag}`. A frame serves only the first
 /// use of an ID: after any error, `Requests.Check` gives the stored answer or the reason.
@@ -805,6 +828,9 @@ pub struct Reserve {
     /// True if the client will spend the units as a lease. The shard refuses that for a key with an override.
     #[prost(bool, tag = "3")]
     pub lease: bool,
+    /// For leaky buckets, the longest acceptable delay in microseconds plus one, or 0 for any. Releases up to 0.5.0 ignore it.
+    #[prost(uint64, tag = "4")]
+    pub max_delay_us: u64,
 }
 /// Records usage after the fact, or gives it back. Answered with a granted decision that reports the key's allowance.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9762,6 +9788,23 @@ pub struct ReserveWithId {
     #[prost(message, optional, tag = "2")]
     pub call: ::core::option::Option<ReserveRequest>,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GiveUpRequest {
+    /// The message that was sent, with its `RequestId.attempt`.
+    #[prost(oneof = "give_up_request::Call", tags = "1, 2")]
+    pub call: ::core::option::Option<give_up_request::Call>,
+}
+/// Nested message and enum types in `GiveUpRequest`.
+pub mod give_up_request {
+    /// The message that was sent, with its `RequestId.attempt`.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Call {
+        #[prost(message, tag = "1")]
+        Check(super::CheckWithId),
+        #[prost(message, tag = "2")]
+        Reserve(super::ReserveWithId),
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AdjustWithId {
     #[prost(message, optional, tag = "1")]
@@ -9782,7 +9825,7 @@ pub struct BatchedCall {
     pub timeout_us: u64,
     #[prost(
         oneof = "batched_call::Method",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"
     )]
     pub method: ::core::option::Option<batched_call::Method>,
 }
@@ -9814,6 +9857,8 @@ pub mod batched_call {
         Block(super::BlockRequest),
         #[prost(message, tag = "13")]
         RefundCheck(super::CheckWithId),
+        #[prost(message, tag = "14")]
+        GiveUp(super::GiveUpRequest),
     }
 }
 /// The response or the status of one call.
@@ -9952,6 +9997,9 @@ pub struct ReserveRequest {
     pub ttl_us: ::core::option::Option<u64>,
     #[prost(string, tag = "3")]
     pub idempotency_key: ::prost::alloc::string::String,
+    /// For leaky buckets, the longest acceptable delay. A repeat may have another. Releases up to 0.5.0 ignore it.
+    #[prost(uint64, optional, tag = "4")]
+    pub max_delay_us: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReserveResponse {
@@ -10118,6 +10166,7 @@ pub mod limits_client {
     /// idempotency_full  RESOURCE_EXHAUSTED   the caller has used its share of the memory for keys or handles
     /// table_full        RESOURCE_EXHAUSTED   the shard has no capacity for the limit's key
     /// unsupported       ABORTED              the cluster version is too low for the call
+    /// superseded        ABORTED              a call with `Attempt.moves_on` must be sent with its request ID's successor
     #[derive(Debug, Clone)]
     pub struct LimitsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -10471,6 +10520,7 @@ pub mod limits_server {
     /// idempotency_full  RESOURCE_EXHAUSTED   the caller has used its share of the memory for keys or handles
     /// table_full        RESOURCE_EXHAUSTED   the shard has no capacity for the limit's key
     /// unsupported       ABORTED              the cluster version is too low for the call
+    /// superseded        ABORTED              a call with `Attempt.moves_on` must be sent with its request ID's successor
     #[derive(Debug)]
     pub struct LimitsServer<T> {
         inner: Arc<T>,
@@ -11152,6 +11202,32 @@ pub mod requests_client {
                 .insert(GrpcMethod::new("quorate.v1.Requests", "RefundCheck"));
             self.inner.unary(req, path, codec).await
         }
+        /// Ends an attempt's hold on the grant of its request ID, and refunds the grant if that was the last holder. The attempt is
+        /// not charged if it arrives later. It is safe to repeat. Needs cluster version 7.
+        pub async fn give_up(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GiveUpRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CorrectionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::CountingCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Requests/GiveUp",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Requests", "GiveUp"));
+            self.inner.unary(req, path, codec).await
+        }
         /// These four equal `Refund`, `Settle`, `Renew` and `Release` of `Limits`. Releases up to 0.4.0 have only those.
         pub async fn refund_handle(
             &mut self,
@@ -11300,6 +11376,17 @@ pub mod requests_server {
         async fn refund_check(
             &self,
             request: tonic::Request<super::CheckWithId>,
+        ) -> std::result::Result<
+            tonic::Response<super::CorrectionResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Not yet implemented"))
+        }
+        /// Ends an attempt's hold on the grant of its request ID, and refunds the grant if that was the last holder. The attempt is
+        /// not charged if it arrives later. It is safe to repeat. Needs cluster version 7.
+        async fn give_up(
+            &self,
+            request: tonic::Request<super::GiveUpRequest>,
         ) -> std::result::Result<
             tonic::Response<super::CorrectionResponse>,
             tonic::Status,
@@ -11623,6 +11710,49 @@ pub mod requests_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RefundCheckSvc(inner);
+                        let codec = crate::codec::CountingCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Requests/GiveUp" => {
+                    #[allow(non_camel_case_types)]
+                    struct GiveUpSvc<T: Requests>(pub Arc<T>);
+                    impl<T: Requests> tonic::server::UnaryService<super::GiveUpRequest>
+                    for GiveUpSvc<T> {
+                        type Response = super::CorrectionResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GiveUpRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Requests>::give_up(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GiveUpSvc(inner);
                         let codec = crate::codec::CountingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -13888,6 +14018,12 @@ pub struct KeysReply {
     /// For a replayed grant, or for the command's `state_of`. Leaders of releases up to 0.4.0 leave it out.
     #[prost(message, optional, tag = "23")]
     pub grant_state: ::core::option::Option<GrantState>,
+    /// True if all holders have given up the request ID of a `command`.
+    #[prost(bool, tag = "24")]
+    pub is_abandoned: bool,
+    /// The shard's time after a `command`. Leaders of releases up to 0.5.0 leave it out.
+    #[prost(int64, tag = "25")]
+    pub now_us: i64,
     #[prost(message, optional, tag = "30")]
     pub time: ::core::option::Option<ShardTime>,
     #[prost(message, optional, tag = "40")]
@@ -14040,6 +14176,9 @@ pub struct RecordOptions {
     /// If true, the record's end is a reading of the cluster clock. At every version, the leader converts it to its shard's time.
     #[prost(bool, tag = "10")]
     pub ends_by_cluster_clock: bool,
+    /// The command's effect on the attempts of its request ID. The last two need version 7, below which the first two are dropped.
+    #[prost(oneof = "record_options::Attempt", tags = "11, 12, 13, 14")]
+    pub attempt: ::core::option::Option<record_options::Attempt>,
 }
 /// Nested message and enum types in `RecordOptions`.
 pub mod record_options {
@@ -14081,6 +14220,22 @@ pub mod record_options {
                 _ => None,
             }
         }
+    }
+    /// The command's effect on the attempts of its request ID. The last two need version 7, below which the first two are dropped.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Attempt {
+        /// The attempt with this number holds the grant.
+        #[prost(fixed64, tag = "11")]
+        Holds(u64),
+        /// The same, unless the request ID is superseded.
+        #[prost(fixed64, tag = "12")]
+        HoldsOrMovesOn(u64),
+        /// The attempt with this number is given up.
+        #[prost(fixed64, tag = "13")]
+        GivesUp(u64),
+        /// The answer that the request ID had at this time of its shard is superseded.
+        #[prost(int64, tag = "14")]
+        SupersedesUs(i64),
     }
 }
 /// The name under which a shard stores an answer.

@@ -77,6 +77,7 @@ pub mod requests {
     pub const ADJUST: super::Method<crate::v1::AdjustWithId, crate::v1::LimitsAdjustResponse> = super::Method::new("/quorate.v1.Requests/Adjust");
     pub const BLOCK: super::Method<crate::v1::BlockRequest, crate::v1::BlockResponse> = super::Method::new("/quorate.v1.Requests/Block");
     pub const REFUND_CHECK: super::Method<crate::v1::CheckWithId, crate::v1::CorrectionResponse> = super::Method::new("/quorate.v1.Requests/RefundCheck");
+    pub const GIVE_UP: super::Method<crate::v1::GiveUpRequest, crate::v1::CorrectionResponse> = super::Method::new("/quorate.v1.Requests/GiveUp");
     pub const REFUND_HANDLE: super::Method<crate::v1::HandleRequest, crate::v1::CorrectionResponse> = super::Method::new("/quorate.v1.Requests/RefundHandle");
     pub const SETTLE_HANDLE: super::Method<crate::v1::SettleRequest, crate::v1::CorrectionResponse> = super::Method::new("/quorate.v1.Requests/SettleHandle");
     pub const RENEW_HANDLE: super::Method<crate::v1::HandleRequest, crate::v1::RenewResponse> = super::Method::new("/quorate.v1.Requests/RenewHandle");

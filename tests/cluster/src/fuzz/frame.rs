@@ -197,7 +197,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let mut requests = FramePacker::default();
     requests.check(0, &alice, false, None);
     requests.check(1, &alice, false, None);
-    requests.identify(1, v1::RequestId { id: "order-7".into(), ttl_us: Some(60_000_000), retry: true });
+    requests.identify(1, v1::RequestId { id: "order-7".into(), ttl_us: Some(60_000_000), retry: true, attempt: None });
     let mut session = FramePacker::default();
     session.open_session(0);
     session.close_session(1, SessionId(3));

@@ -27,6 +27,7 @@ const LAG_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/lag.
 const ENDED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/ended.tar.gz");
 const CREDITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/credits.tar.gz");
 const ROLLBACKS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/rollbacks.tar.gz");
+const HOLDERS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/holders.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 const DAY_US: i64 = 86_400_000_000;
 
@@ -666,4 +667,54 @@ fn write_rollbacks_fixture() {
         log.push(entry);
     }
     write(ROLLBACKS_FIXTURE, &log);
+}
+
+/// Returns the entry with the `step` of an attempt on the request ID `id`.
+fn attempt_entry(id: u8, step: AttemptStep) -> ShardEntry {
+    let key = IdempotencyKey::new([id; 16], [2; 16], Retention::key_for(Micros(60_000_000)));
+    let limit = Limit { policy: PolicyId(1), key: subject::fingerprint(0, 0), cost: Cost::ONE };
+    let check = ShardCommand::Check(Check { limits: [limit].into(), ..Check::default() });
+    let command = match step {
+        AttemptStep::Hold(_) | AttemptStep::HoldOrMoveOn(_) => check.once(key).expect("a check can have a record"),
+        _ => ShardCommand::claim(key),
+    };
+    let mut options = RecordOptions::new("token:shop");
+    options.attempt = Some(step);
+    ShardEntry::batch(ShardVersion::HOLDERS, Stamp(5), [CommandList::of([command.with_record_options(options)])])
+}
+
+#[test]
+fn snapshot_in_the_holders_fixture_has_its_holders_give_ups_and_superseded_id() {
+    let (log, mut restored) = verified(HOLDERS_FIXTURE);
+    let refused = |reason| Answer::Refused(Refusal::Invalid(reason));
+    let steps = [
+        (2, AttemptStep::Hold(1), refused(reasons::GIVEN_UP), false),
+        (3, AttemptStep::HoldOrMoveOn(2), refused(reasons::SUPERSEDED), true),
+        (1, AttemptStep::GiveUp(1), Answer::Done, false),
+        (1, AttemptStep::GiveUp(2), Answer::Done, true),
+    ];
+    for (index, (id, step, answer, is_abandoned)) in (log.len() as u64 + 1..).zip(steps) {
+        let applied = restored.apply_log_entry(Term(1), Index(index), &attempt_entry(id, step), true);
+        assert_eq!(applied.expect("the entry is valid").groups[0][0].answer, answer);
+        assert_eq!(restored.is_abandoned([id; 16]), is_abandoned, "{step:?}");
+    }
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/holders.tar.gz"]
+fn write_holders_fixture() {
+    let def = PolicyDef::new("w", AlgorithmDef::FixedWindow { limit: 9, window: Micros(DAY_US) }).with_id(PolicyId(1));
+    let change = replacement(&PolicyDefs::new(PolicyVersion(1), [def]));
+    let steps = [
+        (1, AttemptStep::Hold(1)),
+        (1, AttemptStep::HoldOrMoveOn(2)),
+        (1, AttemptStep::GiveUp(3)),
+        (2, AttemptStep::GiveUp(1)),
+        (3, AttemptStep::HoldOrMoveOn(1)),
+        (3, AttemptStep::GiveUp(1)),
+        (3, AttemptStep::Supersede(Stamp(5))),
+    ];
+    let mut log = vec![ShardEntry::Upgrade(ShardVersion::HOLDERS), ShardEntry::Policies { stamp: Stamp(0), change }];
+    log.extend(steps.map(|(id, step)| attempt_entry(id, step)));
+    write(HOLDERS_FIXTURE, &log);
 }

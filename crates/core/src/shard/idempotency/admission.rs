@@ -43,7 +43,7 @@ impl Shard {
     }
 
     /// Finds `bytes` in the share of `owner`, or without an owner, anything that is free.
-    fn secure_record(
+    pub(super) fn secure_record(
         &mut self,
         pool: Pool,
         owner: Option<&str>,

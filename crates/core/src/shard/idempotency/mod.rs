@@ -16,17 +16,24 @@
 //! With [`RecordOptions`], a grant also stores an empty *follow-up* record, which its correction fills. That takes no
 //! more memory, so the correction cannot be refused for lack of it.
 //!
+//! The record of a request ID also knows the [attempts](holders) that hold its grant.
+//!
 //! A denial over its [quota](admission) is refused after it was evaluated. It has charged nothing, but a block that it
 //! has started stays.
 
 mod admission;
+mod attempts;
 mod blocks;
 mod follow_up;
+mod holders;
 mod homes;
 mod pool;
 mod record;
 mod store;
 
+use std::ops::ControlFlow;
+
+use self::attempts::Attempts;
 pub use self::follow_up::FollowUp;
 use self::homes::Homes;
 pub(super) use self::record::Pool;
@@ -55,10 +62,10 @@ impl Shard {
         (record.answer(self)?.0 == *receipt).then_some(record.layout)
     }
 
-    /// Returns the time at which the record `id` expires, unless it has.
+    /// Returns the time at which the answer of the record `id` expires, unless it has.
     #[doc(hidden)]
     pub fn record_expiry(&self, id: [u8; 16]) -> Option<Stamp> {
-        Some(self.records.get(id, self.stamp())?.until)
+        Some(self.records.get(id, self.stamp())?.answer_until())
     }
 
     /// Returns the refusal that `command` gets in a session's frame, if it repeats a request ID whose answer is stored.
@@ -109,6 +116,15 @@ impl Shard {
         let options = idempotent.options();
         let follow_up = options.and_then(|options| options.follow_up);
         let mut known = [key.id].into_iter().chain(follow_up).find_map(|id| self.records.get(id, now));
+        let mut attempts = Attempts::default();
+        if let Retention::KeyFor(ttl) = key.retention
+            && self.version() >= ShardVersion::HOLDERS
+        {
+            match self.track_attempt(idempotent, ttl, &mut known) {
+                ControlFlow::Continue(tracked) => attempts = tracked,
+                ControlFlow::Break(answer) => return (*receipt, answer),
+            }
+        }
         let mut is_same = known.as_ref().is_some_and(|known| known.matches(key.digest));
         if crate::planted!(KeyReuseAccepted) {
             is_same = true;
@@ -120,6 +136,7 @@ impl Shard {
         let reports_ends = self.version() >= ShardVersion::ENDED_GRANTS;
         let mut record = Record::empty(key.id, pool, until, options.map(|options| options.owner.clone()), is_compact);
         record.class = options.map(|options| options.class).unwrap_or_default();
+        record.attempts = attempts;
         if is_compact {
             record.homes = Homes::of_answer(idempotent);
         }
@@ -208,6 +225,7 @@ impl Shard {
         }
         if is_denial && record.is_compact {
             record.class = RecordClass::Denial;
+            record.attempts = Attempts::default();
         }
         record.layout = options.map_or(0, |options| options.layout);
         let record = record.with_answer(idempotent.key().digest, receipt, answer);

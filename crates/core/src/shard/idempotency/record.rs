@@ -4,14 +4,17 @@
 //! record  = id:16  digest:16  flags:byte  [layout:uint]  until:int  part(answers)    one answer; see `codec::answer`
 //! owned   = record  owner:text                                                       an empty follow-up has no answer
 //! compact = id:16  until:int  part(body)  (owner:text)?                              version 5
-//! body    = flags:byte  [layout:uint]  [part(home:2*)]  [charged]  [digest:(8 | 16)  answers]   also the form in memory
+//! body    = flags:byte  [layout:uint]  [part(home:2*)]  [charged]  [attempts]  [digest:(8 | 16)  answers]
 //! charged = count:uint  units:uint*                                                  version 6
 //! ```
+//!
+//! A body is also the form in memory. Its [attempts](super::attempts) need version 7.
 
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
+use super::attempts::Attempts;
 use super::homes::Homes;
 use crate::answer::{Answer, Receipt};
 use crate::codec::answer::{RunReader, RunWriter};
@@ -41,6 +44,7 @@ const COMPACT: u8 = 4;
 const CLASS_SHIFT: u8 = 3;
 const HOMES: u8 = 32;
 const CHARGED: u8 = 64;
+const ATTEMPTS: u8 = 128;
 
 /// The memory budget that a record counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,15 +86,26 @@ pub(crate) struct Record {
     /// For a refund or settlement from [`ENDED_GRANTS`](crate::ShardVersion::ENDED_GRANTS) on: the units that stay of each
     /// charge whose key the shard owned.
     pub(crate) charged: Vec<u64>,
-    /// The encoded receipt and answer. Invariant: it decodes, or is empty in a follow-up that is only reserved.
+    /// Only the record of a request ID has any.
+    pub(crate) attempts: Attempts,
+    /// The encoded receipt and answer. Invariant: it decodes, or is empty in a record that is only reserved or has only give-ups.
     run: SmallVec<[u8; 64]>,
 }
 
 impl Record {
     /// Creates a record without an answer.
     pub(super) fn empty(id: [u8; 16], pool: Pool, until: Stamp, owner: Option<Arc<str>>, is_compact: bool) -> Record {
-        let (digest, layout, class, homes, charged, run) = Default::default();
-        Record { id, digest, pool, until, owner, layout, is_compact, class, homes, charged, run }
+        let (digest, layout, class, homes, charged, attempts, run) = Default::default();
+        Record { id, digest, pool, until, owner, layout, is_compact, class, homes, charged, attempts, run }
+    }
+
+    pub(super) fn has_answer(&self) -> bool {
+        !self.run.is_empty()
+    }
+
+    /// Returns the time from which the answer no longer counts. A superseded record lasts longer.
+    pub(super) fn answer_until(&self) -> Stamp {
+        self.attempts.answer_until.unwrap_or(self.until)
     }
 
     /// Returns the record with the answer to the request that has this `digest`.
@@ -118,7 +133,7 @@ impl Record {
 
     /// Returns the stored receipt and answer, or `None` if the record is only reserved. `shard` holds the record.
     pub(super) fn answer(&self, shard: &Shard) -> Option<(Receipt, Answer)> {
-        let stored = (!self.run.is_empty()).then(|| decode_run(&self.run))?;
+        let stored = self.has_answer().then(|| decode_run(&self.run))?;
         let (receipt, answer) = stored.expect("a record is validated when it is loaded");
         Some((Receipt { shard: shard.shard_at(receipt.index), ..receipt }, answer))
     }
@@ -127,7 +142,7 @@ impl Record {
     pub(super) fn bytes(&self) -> u64 {
         match (self.pool, &self.owner) {
             (Pool::Handles, Some(_)) => self.small_bytes(),
-            _ if self.is_compact => COMPACT_OVERHEAD_BYTES + self.run.len() as u64,
+            _ if self.is_compact => COMPACT_OVERHEAD_BYTES + self.run.len() as u64 + self.attempts.bytes(),
             _ => OVERHEAD_BYTES + self.run.len() as u64,
         }
     }
@@ -142,7 +157,7 @@ impl Record {
         let hash = hash.word((self.flags() & !LAYOUT).into()).word(self.until.0 as u64).bytes(&self.run);
         let hash = if self.layout > 0 { hash.word(self.layout.into()) } else { hash };
         let hash = if self.homes.are_known() { hash.bytes(self.homes.as_bytes()) } else { hash };
-        let hash = self.charged.iter().copied().fold(hash, Hash::word);
+        let hash = self.attempts.add_to(self.charged.iter().copied().fold(hash, Hash::word));
         self.owner.iter().fold(hash, |hash, owner| hash.bytes(owner.as_bytes())).end()
     }
 
@@ -153,6 +168,7 @@ impl Record {
             | flag(self.is_compact, COMPACT)
             | flag(self.homes.are_known(), HOMES)
             | flag(!self.charged.is_empty(), CHARGED)
+            | flag(!self.attempts.is_empty(), ATTEMPTS)
             | (self.class as u8) << CLASS_SHIFT
     }
 
@@ -168,6 +184,9 @@ impl Record {
             put_uint(out, self.charged.len() as u64);
             self.charged.iter().for_each(|units| put_uint(out, *units));
         }
+        if !self.attempts.is_empty() {
+            self.attempts.encode(out);
+        }
     }
 
     /// Returns an empty record with the output of [`put_flags`](Self::put_flags), which may set the `known` flags.
@@ -178,8 +197,10 @@ impl Record {
         let homes = if flags & HOMES != 0 { Homes::from_bytes(from.part()?.rest())? } else { Homes::default() };
         let count = if flags & CHARGED != 0 { from.count(1)? } else { 0 };
         let charged = (0..count).map(|_| from.uint()).collect::<Result<_, _>>()?;
-        let class = record_class((flags & !(HOMES | CHARGED)) >> CLASS_SHIFT)?;
-        Ok(Record { layout, class, homes, charged, ..Record::empty(id, pool, Stamp(0), None, flags & COMPACT != 0) })
+        let attempts = if flags & ATTEMPTS != 0 { Attempts::decode(from)? } else { Attempts::default() };
+        let class = record_class((flags & !(HOMES | CHARGED | ATTEMPTS)) >> CLASS_SHIFT)?;
+        let empty = Record::empty(id, pool, Stamp(0), None, flags & COMPACT != 0);
+        Ok(Record { layout, class, homes, charged, attempts, ..empty })
     }
 
     /// Appends all but the ID, the expiry and the owner.

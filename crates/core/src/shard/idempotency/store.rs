@@ -54,17 +54,20 @@ pub struct IdempotencyUsage {
 struct SectionCounts {
     not_compact: usize,
     corrections: usize,
+    with_attempts: usize,
 }
 
 impl SectionCounts {
     fn add(&mut self, record: &Record) {
         self.not_compact += usize::from(!record.is_compact);
         self.corrections += usize::from(!record.charged.is_empty());
+        self.with_attempts += usize::from(!record.attempts.is_empty());
     }
 
     fn remove(&mut self, record: &Record) {
         self.not_compact -= usize::from(!record.is_compact);
         self.corrections -= usize::from(!record.charged.is_empty());
+        self.with_attempts -= usize::from(!record.attempts.is_empty());
     }
 }
 
@@ -192,6 +195,11 @@ impl Records {
     /// Like [`iter`](Self::iter), for the corrections that list what stays charged.
     pub(crate) fn corrections(&self) -> impl Iterator<Item = Record> {
         self.iter().filter(|record| !record.charged.is_empty()).take(self.counts.corrections)
+    }
+
+    /// Like [`iter`](Self::iter), for the request IDs that have attempts.
+    pub(crate) fn with_attempts(&self) -> impl Iterator<Item = Record> {
+        self.iter().filter(|record| !record.attempts.is_empty()).take(self.counts.with_attempts)
     }
 
     /// Iterates over the non-compact records that `select` accepts, in the order of the snapshot formats 3 and 4.

@@ -129,6 +129,7 @@ impl CapturedState {
         if shard.version() >= ShardVersion::ROLLBACKS {
             put_uint(&mut blocks.payload, ShardVersion::ROLLBACKS.get().into());
             blocks.flush(VERSION_7)?;
+            idempotency::write_attempts(&mut blocks, shard)?;
         }
         blocks.payload.extend_from_slice(&keys.omitted.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

@@ -1,13 +1,13 @@
 //! The snapshot sections for the records of idempotency keys and handles: one for those without an owner, and in format
 //! 4 one for those with one. Format 5 adds one for the compact records, one for the bounds of a resized shard, and one
-//! for the sweep after a split. Format 6 adds one for the corrections that list what stays charged. Each is left out
-//! if it would be empty.
+//! for the sweep after a split. Format 6 adds one for the corrections that list what stays charged, and format 7 one
+//! for the request IDs that have attempts. Each is left out if it would be empty.
 
 use std::io;
 
 use super::block::BlockWriter;
 use super::sections::{
-    COMPACT_RECORDS, CORRECTIONS, IDEMPOTENCY, OWNED_RECORDS, RECORD_BOUNDS, RECORD_SWEEP, get_count,
+    ATTEMPTS, COMPACT_RECORDS, CORRECTIONS, IDEMPOTENCY, OWNED_RECORDS, RECORD_BOUNDS, RECORD_SWEEP, get_count,
 };
 use crate::codec::{DecodeError, Reader, put_optional};
 use crate::shard::Shard;
@@ -34,7 +34,10 @@ pub(super) fn write_compact(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::
     write_section(
         blocks,
         COMPACT_RECORDS,
-        shard.records.iter().filter(|record| record.is_compact && record.charged.is_empty()),
+        shard
+            .records
+            .iter()
+            .filter(|record| record.is_compact && record.charged.is_empty() && record.attempts.is_empty()),
     )?;
     if crate::planted!(SnapshotOmitsResize) {
         return Ok(());
@@ -60,6 +63,10 @@ pub(super) fn write_corrections(blocks: &mut BlockWriter<'_>, shard: &Shard) -> 
     write_section(blocks, CORRECTIONS, shard.records.corrections())
 }
 
+pub(super) fn write_attempts(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
+    write_section(blocks, ATTEMPTS, shard.records.with_attempts())
+}
+
 fn write_section(blocks: &mut BlockWriter<'_>, section: u32, records: impl Iterator<Item = Record>) -> io::Result<()> {
     if crate::planted!(SnapshotOmitsRecords) {
         return Ok(());
@@ -79,6 +86,7 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
         IDEMPOTENCY => ShardVersion::ESCROW,
         OWNED_RECORDS => ShardVersion::SHARES,
         CORRECTIONS => ShardVersion::ENDED_GRANTS,
+        ATTEMPTS => ShardVersion::HOLDERS,
         _ => ShardVersion::REQUEST_IDS,
     };
     let mut is_valid = shard.version() >= version;
@@ -95,10 +103,11 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
     }
     while from.left() > 0 {
         let record = match section {
-            COMPACT_RECORDS | CORRECTIONS => Record::decode_compact(from)?,
+            COMPACT_RECORDS | CORRECTIONS | ATTEMPTS => Record::decode_compact(from)?,
             _ => Record::decode(from, section == OWNED_RECORDS)?,
         };
         is_valid &= record.charged.is_empty() != (section == CORRECTIONS);
+        is_valid &= record.attempts.is_empty() != (section == ATTEMPTS);
         is_valid &= !shard.records.put(&record);
     }
     Ok(is_valid)

@@ -14,7 +14,7 @@ use super::sections::{
     POLICIES, RECORD_BOUNDS, RECORD_SWEEP, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies, get_session,
 };
 use super::sections::{
-    CORRECTIONS, CREDIT_OPTIONS, CREDIT_PAST_OPTIONS, CREDITED_KEYS, FINAL_OPTIONS, FINAL_PAST_OPTIONS, LAG,
+    ATTEMPTS, CORRECTIONS, CREDIT_OPTIONS, CREDIT_PAST_OPTIONS, CREDITED_KEYS, FINAL_OPTIONS, FINAL_PAST_OPTIONS, LAG,
     MEMBER_SWEEP, SCOPED_TIMELINES, TIMELINES, VERSION_6, VERSION_7,
 };
 use super::{escrow, idempotency, lineage, plans};
@@ -66,7 +66,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=VERSION_7).contains(&section) {
+        if (HEAD..=ATTEMPTS).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -168,7 +168,7 @@ impl Restorer {
                     }
                 }
             }
-            IDEMPOTENCY | OWNED_RECORDS | COMPACT_RECORDS | RECORD_BOUNDS | RECORD_SWEEP | CORRECTIONS => {
+            IDEMPOTENCY | OWNED_RECORDS | COMPACT_RECORDS | RECORD_BOUNDS | RECORD_SWEEP | CORRECTIONS | ATTEMPTS => {
                 let payload = from.take(from.left())?;
                 if !idempotency::read(shard, section, payload)? {
                     self.inconsistency = Some("invalid idempotency records");

@@ -40,7 +40,7 @@ pub(super) use self::relay::{Relay, Relayed};
 pub(super) use self::remainder::{Remainders, SplitWatch};
 pub(super) use self::resend::{Attempt, Changed};
 pub(super) use self::route::Repeat;
-pub(super) use self::send::{Denials, Executed, Outgoing, RetrySafety, UNCONFIRMED};
+pub(super) use self::send::{Denials, Executed, Outgoing, RecordState, RetrySafety, UNCONFIRMED};
 use super::admin::{Cluster, audit, catch_up};
 use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
 use super::ingress::Ingress;

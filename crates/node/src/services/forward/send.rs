@@ -3,7 +3,7 @@
 use quorate_core::{Answer, HashRange, IdempotencyKey, Micros, Receipt, Retention, Stamp};
 use quorate_proto::convert::{FrameHead, FramePacker, Outcome, unpack_answer};
 use quorate_proto::v1::node_command::Command;
-use quorate_proto::v1::record_options::Class;
+use quorate_proto::v1::record_options::{Attempt, Class};
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
@@ -51,6 +51,15 @@ pub(crate) struct Outgoing {
     is_bare: bool,
 }
 
+/// The state of a command's record, as its shard's leader has read it after the command.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RecordState {
+    /// The shard's time.
+    pub(crate) now: Stamp,
+    /// Whether all holders have given up the request ID.
+    pub(crate) is_abandoned: bool,
+}
+
 /// A shard's answer to one command.
 #[derive(Clone, Debug)]
 pub(crate) struct Executed<A = Answer> {
@@ -70,6 +79,7 @@ pub(crate) struct Executed<A = Answer> {
     pub(crate) grant_state: Option<Box<v1::GrantState>>,
     /// The tightest limit after a settlement.
     pub(crate) allowance: Option<v1::Allowance>,
+    pub(crate) record: RecordState,
     /// The range that the shard owned when it executed the command.
     range: HashRange,
     /// The range that it owns now.
@@ -134,6 +144,12 @@ impl Outgoing {
         self
     }
 
+    /// Sets the command's effect on the attempts of its request ID.
+    pub(crate) fn with_attempt(mut self, attempt: Option<Attempt>) -> Outgoing {
+        self.options.attempt = attempt;
+        self
+    }
+
     /// Makes the record count against the quota of `class`.
     pub(crate) fn in_class(mut self, class: Class) -> Outgoing {
         self.options.set_class(class);
@@ -159,6 +175,7 @@ impl Executed {
             claim_until,
             grant_state,
             allowance,
+            record,
             range,
             owned_now,
         } = self;
@@ -173,6 +190,7 @@ impl Executed {
             claim_until,
             grant_state,
             allowance,
+            record,
             range,
             owned_now,
         })
@@ -233,6 +251,7 @@ impl ServiceCall {
                     claim_until,
                     grant_state: reply.grant_state.map(Box::new),
                     allowance,
+                    record: RecordState { now: Stamp(reply.now_us), is_abandoned: reply.is_abandoned },
                     range,
                     owned_now,
                 });

@@ -76,6 +76,9 @@ impl<C: Cluster> Limits<C> {
             Some(Method::RefundCheck(request)) => {
                 result(requests_server::Requests::refund_check(&self, head.with(request)).await)
             }
+            Some(Method::GiveUp(request)) => {
+                result(requests_server::Requests::give_up(&self, head.with(request)).await)
+            }
             None => result::<()>(Err(Status::unimplemented("this node does not know the call; upgrade it"))),
         }
     }

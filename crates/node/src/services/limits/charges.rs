@@ -22,7 +22,7 @@ use super::{Answered, amounts, handle};
 use crate::auth::{Action, Permission, give_back_detail};
 use crate::caps;
 use crate::random::Random;
-use crate::services::forward::errors::{DIVIDED, charged, has_reason};
+use crate::services::forward::errors::{DIVIDED, charged, has_reason, mismatch};
 use crate::services::forward::{Executed, Outgoing, RetrySafety, ServiceCall, policy_named};
 use crate::services::request_id;
 
@@ -38,9 +38,9 @@ impl ServiceCall {
         let key = self
             .identify(take(&mut request.idempotency_key), id, &request.limits[0].key, request_id::CHECK, &*request)
             .await?;
-        let max_delay = request.max_delay_us.map(|us| Micros(us.min(LONGEST_US as u64) as i64));
+        let kind = ChargeKind::Check { max_delay: request.max_delay_us.map(delay), is_refundable: request.refundable };
         let key = key.filter(|_| !request.peek);
-        let mut check = self.shard_check(permission, &request.limits, ChargeKind::Check { max_delay }, key).await?;
+        let mut check = self.shard_check(permission, &request.limits, kind, key).await?;
         check.correctable_for = request.refundable.then_some(caps::REFUND_HANDLE_TTL);
         if request.require_permit && !check.has_permits() && check.missing_policy.is_none() {
             let problem = "no policy of the check is a concurrency limit, so it has no permits; nothing was charged";
@@ -72,7 +72,10 @@ impl ServiceCall {
             return Err(charged(Status::unavailable(problem), true));
         }
         let decision = merge(&check, &outcomes);
-        let ended = if key.is_some() && is_refundable { self.ended(&check, &outcomes, &decision).await? } else { None };
+        let ended = match key.filter(|_| is_refundable) {
+            Some(key) => self.review_repeat(key, (&check, &outcomes), &decision, &*random).await?,
+            None => None,
+        };
         let is_granted = decision.allowed && !request.peek;
         let response = v1::LimitsCheckResponse {
             refund_handle: (is_granted && request.refundable)
@@ -85,29 +88,43 @@ impl ServiceCall {
         Ok((response, is_replayed(&outcomes)))
     }
 
-    pub(super) async fn reserve(
-        mut self,
+    /// Like [`prepare_check`](Self::prepare_check), for a reservation.
+    pub(super) async fn prepare_reservation(
+        &mut self,
         mut request: v1::ReserveRequest,
         id: Option<v1::RequestId>,
-        random: Arc<dyn Random>,
-    ) -> Answered<v1::ReserveResponse> {
-        let listed = take(&mut request.limits);
-        request.limits = normalize(listed.clone())?;
+    ) -> Result<(ShardedCheck, Option<CallId>), Status> {
+        request.limits = normalize(take(&mut request.limits))?;
         let ttl_us = *request.ttl_us.get_or_insert(us(caps::RESERVATION_TTL));
         if !(1..=us(RESERVATION)).contains(&ttl_us) {
             let problem =
                 format!("the reservation's ttl is {ttl_us} microseconds; it must be from 1 microsecond to one hour");
             return Err(Status::invalid_argument(problem));
         }
-        let (key, ttl) = (
-            self.identify(take(&mut request.idempotency_key), id, &request.limits[0].key, "Reserve", &request).await?,
-            Micros(ttl_us as i64),
-        );
-        let check = self.shard_check(Permission::Reserve, &request.limits, ChargeKind::Reserve { ttl }, key).await?;
-        let (check, outcomes) =
-            self.execute(ShardedCheck { correctable_for: Some(ttl), ..check }, key, &*random).await?;
+        let ttl = Micros(ttl_us as i64);
+        // The delay is no part of the content, because a repeat has less time left, or comes from an older client.
+        let kind = ChargeKind::Reserve { ttl, max_delay: request.max_delay_us.take().map(delay) };
+        let key =
+            self.identify(take(&mut request.idempotency_key), id, &request.limits[0].key, "Reserve", &request).await?;
+        let check = self.shard_check(Permission::Reserve, &request.limits, kind, key).await?;
+        Ok((ShardedCheck { correctable_for: Some(ttl), ..check }, key))
+    }
+
+    pub(super) async fn reserve(
+        mut self,
+        request: v1::ReserveRequest,
+        id: Option<v1::RequestId>,
+        random: Arc<dyn Random>,
+    ) -> Answered<v1::ReserveResponse> {
+        let listed = request.limits.clone();
+        let (check, key) = self.prepare_reservation(request, id).await?;
+        let ChargeKind::Reserve { ttl, .. } = check.kind else { return Err(mismatch()) };
+        let (check, outcomes) = self.execute(check, key, &*random).await?;
         let decision = merge(&check, &outcomes);
-        let ended = if key.is_some() { self.ended(&check, &outcomes, &decision).await? } else { None };
+        let ended = match key {
+            Some(key) => self.review_repeat(key, (&check, &outcomes), &decision, &*random).await?,
+            None => None,
+        };
         let listed = amounts::to_listed(&listed, &decision);
         let handle = decision.allowed.then(|| self.issue(Kind::Reservation, ttl, &check, &outcomes, listed));
         Ok((v1::ReserveResponse { decision: Some(decision), handle, ended }, is_replayed(&outcomes)))
@@ -177,7 +194,7 @@ impl ServiceCall {
 
     /// Returns the handle of a granted check or reservation. It depends only on the stored answers, so every repeat
     /// gets the same one.
-    fn issue(
+    pub(super) fn issue(
         &self,
         kind: Kind,
         lifetime: Micros,
@@ -221,6 +238,10 @@ impl ServiceCall {
         }
         handle::seal(&self.state, self.access.name(), contents)
     }
+}
+
+fn delay(us: u64) -> Micros {
+    Micros(us.min(LONGEST_US as u64) as i64)
 }
 
 /// Returns the lifetime of a handle for permits. A key that has just granted a permit recovers after the permit's

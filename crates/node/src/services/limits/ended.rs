@@ -102,6 +102,6 @@ impl ServiceCall {
 
 /// Returns whether an uncorrected part is a reservation that its shard would no longer settle.
 fn has_expired(kind: ChargeKind, decided: &Decided, state: &v1::GrantState) -> bool {
-    let ChargeKind::Reserve { ttl } = kind else { return false };
+    let ChargeKind::Reserve { ttl, .. } = kind else { return false };
     state.until_us.is_some() && decided.receipt.stamp.saturating_add(ttl).0 <= state.now_us
 }

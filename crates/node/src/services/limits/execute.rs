@@ -17,7 +17,7 @@ use super::multi_shard::Outcome;
 use super::records::{CallId, Step};
 use super::sharded::{Ask, ShardedCheck};
 use crate::random::Random;
-use crate::services::forward::errors::{DIVIDED, has_reason};
+use crate::services::forward::errors::{DIVIDED, charged, has_reason};
 use crate::services::forward::{Denials, RetrySafety, ServiceCall};
 
 /// A check as it was decided, and the outcome of each of its parts: all are grants, or at least one is a denial.
@@ -52,7 +52,9 @@ impl ServiceCall {
         {
             self.count_as_denied(vec![(key.home, key.record)]);
         }
-        result
+        // The attempt holds the claim, so its caller must give it up.
+        let is_holder = has_claimed && key.is_some_and(|key| key.attempt.is_some());
+        result.map_err(|status| if is_holder { charged(status, true) } else { status })
     }
 
     async fn try_execute(
@@ -70,6 +72,7 @@ impl ServiceCall {
                 let claimed = self.claim_for(&check, key).await?;
                 *has_claimed = true;
                 check = self.divide(check, claimed.layout)?;
+                check.record = claimed.claimed;
                 scope = (!self.needs_no_claim(&check, &key)?).then_some(claimed);
             }
             let [part] = &check.parts[..] else {
@@ -84,9 +87,16 @@ impl ServiceCall {
                 (None, None) => (part.hash, RetrySafety::AtMostOnce),
             };
             let denials = Denials { skip: key.is_some_and(|key| key.skips_denial), provisional: false };
-            match self.decide(&check, part, to, Ask::Charge, safety, denials).await {
+            let hold = key.filter(|_| scope.is_none()).and_then(|key| key.hold());
+            match self.decide(&check, part, to, hold.map_or(Ask::Charge, Ask::Hold), safety, denials).await {
                 Err(status) if has_reason(&status, DIVIDED) => check = self.divide_again(check).await?,
-                decided => return Ok((check, vec![Outcome::Decided(decided?)])),
+                Err(status) => return Err(status),
+                Ok(decided) => {
+                    if scope.is_none() {
+                        check.record = decided.record;
+                    }
+                    return Ok((check, vec![Outcome::Decided(decided)]));
+                }
             }
             if let Some(scope) = scope {
                 return self.run_rounds(check, scope, 1).await;

@@ -16,6 +16,7 @@ mod denials;
 mod ended;
 mod execute;
 mod handle;
+mod holders;
 mod multi_shard;
 mod precheck;
 mod records;

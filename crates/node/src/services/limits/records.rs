@@ -19,6 +19,7 @@
 use prost::Message;
 use quorate_core::{IdempotencyKey, Micros, Retention, ShardId, ShardVersion, Stamp};
 use quorate_proto::convert::receipt_to_wire;
+use quorate_proto::v1::record_options::Attempt;
 use quorate_proto::{IDEMPOTENCY_KEY_BYTES, trailers, v1};
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
@@ -28,7 +29,7 @@ use crate::caps;
 use crate::control::{ControlState, Feature};
 use crate::random::Random;
 use crate::services::forward::errors::{charged, refused};
-use crate::services::forward::{Denials, Executed, Outgoing, RetrySafety, ServiceCall, require_feature};
+use crate::services::forward::{Denials, Executed, Outgoing, RecordState, RetrySafety, ServiceCall, require_feature};
 use crate::services::request_id::Requester;
 
 /// The purpose of the record that a refund and a settlement of one grant share.
@@ -43,6 +44,16 @@ pub(super) struct CallId {
     pub(super) home: u64,
     /// Whether a denial on one shard needs no record: the call is the first attempt of a request ID.
     pub(super) skips_denial: bool,
+    /// `None` if the call pins its charge, as all do below cluster version 7.
+    pub(super) attempt: Option<v1::Attempt>,
+}
+
+impl CallId {
+    /// Returns the option that makes a command on the ID's own record hold the grant.
+    pub(super) fn hold(&self) -> Option<Attempt> {
+        let v1::Attempt { number, moves_on, .. } = self.attempt?;
+        Some(if moves_on { Attempt::HoldsOrMovesOn(number) } else { Attempt::Holds(number) })
+    }
 }
 
 /// The source of the records of one call's steps.
@@ -60,6 +71,8 @@ pub(super) struct Scope {
     pub(super) claim: Option<v1::Receipt>,
     /// The layout of the first round.
     pub(super) layout: u32,
+    /// The state of the key's claim.
+    pub(super) claimed: RecordState,
 }
 
 /// The way to send a call's only command.
@@ -97,6 +110,7 @@ impl Scope {
             home: None,
             claim: None,
             layout,
+            claimed: RecordState::default(),
         }
     }
 
@@ -132,7 +146,7 @@ impl ServiceCall {
             let id = self.mac("idempotency key", self.access.name().as_bytes(), key.as_bytes());
             let digest = self.mac("request", method.as_bytes(), &request.encode_to_vec());
             let record = IdempotencyKey::new(truncate(id), truncate(digest), Retention::Key);
-            CallId { record, home: u128::from_be_bytes(record.id) as u64, skips_denial: false }
+            CallId { record, home: u128::from_be_bytes(record.id) as u64, skips_denial: false, attempt: None }
         }))
     }
 
@@ -160,10 +174,11 @@ impl ServiceCall {
         if quorate_core::planted!(RetryDenialNotStored) {
             skips_denial = true;
         }
+        let attempt = request.attempt.filter(|_| self.state.cluster_version >= Feature::HOLDERS.version());
         if quorate_core::planted!(RequestHomeFromId) {
-            return Ok(Some(CallId { record, home: u128::from_be_bytes(record.id) as u64, skips_denial }));
+            return Ok(Some(CallId { record, home: u128::from_be_bytes(record.id) as u64, skips_denial, attempt }));
         }
-        Ok(Some(CallId { record, home: self.hash_of(first_key), skips_denial }))
+        Ok(Some(CallId { record, home: self.hash_of(first_key), skips_denial, attempt }))
     }
 
     /// Fails if the cluster's version is too low for `feature`.
@@ -192,16 +207,19 @@ impl ServiceCall {
         let with_grace = |ttl: i64| Micros(ttl + caps::STEP_RECORD_GRACE.0);
         let ttl = with_grace(record.retention.ttl().expect("a caller's key has no fixed end").0);
         let claim = Outgoing::claim(record).reserving(has_verdict.then_some(ttl)).with_denials(denials);
-        let Executed { receipt, mut layout, claim_until, .. } =
-            self.send(home, claim).await.map_err(|status| charged(status, false))?;
+        // A claim charges nothing, but its attempt would keep another's grant from being refunded.
+        let unclaimed = |status| if key.attempt.is_some() { status } else { charged(status, false) };
+        let Executed { receipt, mut layout, claim_until, record: claimed, .. } =
+            self.send(home, claim.with_attempt(key.hold())).await.map_err(unclaimed)?;
         // A repeat may ask for another time than the first call did.
         let ttl = claim_until.map_or(ttl, |until| with_grace(until.0 - receipt.stamp.0));
         if quorate_core::planted!(RepeatUsesNewLayout) {
             layout = self.state.layout();
         }
-        self.await_layout(layout).await?;
+        self.await_layout(layout).await.map_err(|status| charged(status, key.attempt.is_some()))?;
         Ok(Scope {
             layout,
+            claimed,
             seed: self.mac("scope", &record.id, &receipt_to_wire(&receipt).encode_to_vec()),
             until: receipt.stamp.saturating_add(ttl),
             ttl,

@@ -19,15 +19,25 @@ use tonic::Status;
 
 use super::Answered;
 use super::corrections::{all, corrected};
-use super::records::refund_digest;
+use super::multi_shard::Outcome;
+use super::records::{CallId, refund_digest};
 use super::response::is_replayed;
-use super::sharded::Decided;
+use super::sharded::{ChargeKind, Decided, ShardedCheck};
 use crate::auth::Permission;
 use crate::caps;
 use crate::control::Feature;
 use crate::random::Random;
 use crate::services::forward::errors::{charged, may_have_charged, mismatch, refused};
 use crate::services::forward::{Executed, Outgoing, RetrySafety, ServiceCall};
+
+impl ShardedCheck {
+    /// Prepares a check that is repeated only for its refund. A grant that it makes must not stay charged for lack of memory.
+    pub(super) fn reserve_refund(&mut self, key: Option<CallId>) {
+        if let ChargeKind::Check { .. } = self.kind {
+            self.correctable_for = key.and_then(|key| key.record.retention.ttl()).max(Some(caps::REFUND_HANDLE_TTL));
+        }
+    }
+}
 
 impl ServiceCall {
     pub(super) async fn refund_check(
@@ -41,16 +51,12 @@ impl ServiceCall {
             return Err(Status::invalid_argument("the refund needs a check that is no peek, and its request ID"));
         };
         self.require(Feature::REFUNDS_BY_ID).await?;
-        let (mut check, key) = self.prepare_check(&mut request, Some(v1::RequestId { retry: true, ..id })).await?;
-        // A grant that this call makes must not stay charged for lack of memory.
-        check.correctable_for = key.and_then(|key| key.record.retention.ttl()).max(Some(caps::REFUND_HANDLE_TTL));
+        let id = v1::RequestId { retry: true, attempt: None, ..id };
+        let (mut check, key) = self.prepare_check(&mut request, Some(id)).await?;
+        check.reserve_refund(key);
         let (check, outcomes) = self.execute(check, key, &*random).await?;
         let was_stored = is_replayed(&outcomes);
-        let mut refunds = Vec::new();
-        for (_, decided, grant) in self.grants(&check, &outcomes) {
-            refunds.push(self.refund_part(decided, grant, request.refundable));
-        }
-        let results = all(refunds).await.map_err(|status| {
+        let results = self.refund_parts(&check, &outcomes).await.map_err(|status| {
             let may_have_changed = !was_stored || may_have_charged(&status);
             charged(status, may_have_changed)
         })?;
@@ -60,6 +66,20 @@ impl ServiceCall {
             return Err(refused(trailers::HANDLE_EXPIRED, problem));
         }
         Ok(corrected(&results))
+    }
+
+    /// Refunds each part of a granted check, once.
+    pub(super) async fn refund_parts(
+        &self,
+        check: &ShardedCheck,
+        outcomes: &[Outcome],
+    ) -> Result<Vec<Executed<u32>>, Status> {
+        let has_handle = matches!(check.kind, ChargeKind::Check { is_refundable: true, .. });
+        let mut refunds = Vec::new();
+        for (_, decided, grant) in self.grants(check, outcomes) {
+            refunds.push(self.refund_part(decided, grant, has_handle));
+        }
+        all(refunds).await
     }
 
     async fn refund_part(

@@ -15,12 +15,13 @@ use crate::services::forward::ServiceCall;
 use crate::services::forward::errors::{charged, has_reason, may_have_charged};
 
 /// The refusals that a shard gives only after it has read the call's record, and that of a cluster without such records.
-const CONCLUSIVE_REASONS: [&str; 5] = [
+const CONCLUSIVE_REASONS: [&str; 6] = [
     trailers::KEY_REUSED,
     trailers::IDEMPOTENCY_FULL,
     trailers::TABLE_FULL,
     trailers::COST_ABOVE_MAX,
     trailers::UNSUPPORTED,
+    trailers::SUPERSEDED,
 ];
 
 /// The attempts for which the error of a call must answer.
@@ -79,6 +80,11 @@ impl<C: Cluster> requests_server::Requests for Limits<C> {
     async fn refund_check(&self, request: Request<v1::CheckWithId>) -> Reply<v1::CorrectionResponse> {
         let random = Arc::clone(&self.random);
         self.handle(request, |call, wire| call.refund_check(wire, random)).await.map(mark_replay)
+    }
+
+    async fn give_up(&self, request: Request<v1::GiveUpRequest>) -> Reply<v1::CorrectionResponse> {
+        let random = Arc::clone(&self.random);
+        self.handle(request, |call, wire| call.give_up(wire, random)).await
     }
 
     async fn refund_handle(&self, request: Request<v1::HandleRequest>) -> Reply<v1::CorrectionResponse> {

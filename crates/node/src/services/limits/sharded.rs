@@ -5,6 +5,7 @@ use quorate_core::{
     AlgorithmDef, Answer, Cost, Decision, Fingerprint, LimitAnswer, Micros, Mode, PolicyDef, PolicyId, ShardId,
 };
 use quorate_proto::convert::{FramePacker, LimitRef, mark_to_wire, receipt_to_wire};
+use quorate_proto::v1::record_options::Attempt;
 use quorate_proto::v1::{self, keys_call};
 use tonic::{Code, Status};
 
@@ -13,7 +14,9 @@ use super::require_service;
 use crate::auth::Permission;
 use crate::control::{ControlState, Feature};
 use crate::services::forward::errors::{charged, mismatch};
-use crate::services::forward::{Denials, Executed, Outgoing, Repeat, RetrySafety, ServiceCall, policy_named};
+use crate::services::forward::{
+    Denials, Executed, Outgoing, RecordState, Repeat, RetrySafety, ServiceCall, policy_named,
+};
 
 /// A valid check or reservation.
 #[derive(Clone)]
@@ -28,6 +31,8 @@ pub(super) struct ShardedCheck {
     /// Set if a policy does not exist, but the call is a repeat. Only its stored answers can then be returned, and a
     /// part that has none fails with this error.
     pub(super) missing_policy: Option<Status>,
+    /// The state of the record of the call's ID, once the check has been executed.
+    pub(super) record: RecordState,
 }
 
 /// The ID that a repeat names in place of its policies if it must not be executed. No policy has it.
@@ -35,14 +40,16 @@ pub(super) const NO_POLICY: PolicyId = PolicyId(0);
 
 #[derive(Clone, Copy)]
 pub(super) enum ChargeKind {
-    Check { max_delay: Option<Micros> },
-    Reserve { ttl: Micros },
+    Check { max_delay: Option<Micros>, is_refundable: bool },
+    Reserve { ttl: Micros, max_delay: Option<Micros> },
 }
 
 /// The way in which a shard is asked about its part.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ask {
     Charge,
+    /// A charge under the record of a request ID, by an attempt that holds the grant.
+    Hold(Attempt),
     Peek,
     /// A peek whose denial is the answer to the call. Needs cluster version 7.
     Precheck,
@@ -173,7 +180,8 @@ impl ServiceCall {
             limit
         });
         let layout = self.state.layout();
-        Ok(ShardedCheck { parts: self.parts(layout, limits)?, kind, layout, correctable_for: None, missing_policy })
+        let parts = self.parts(layout, limits)?;
+        Ok(ShardedCheck { parts, kind, layout, correctable_for: None, missing_policy, record: RecordState::default() })
     }
 
     /// Returns `check` with its limits divided among the shards of `layout`.
@@ -234,12 +242,12 @@ impl ServiceCall {
             cost: Cost::new(limit.cost()).unwrap_or(Cost::MAX),
         });
         let limits: Vec<LimitRef<'_>> = limits.collect();
-        let peek = ask != Ask::Charge;
+        let peek = matches!(ask, Ask::Peek | Ask::Precheck);
         let mut packer = FramePacker::default();
         match check.kind {
-            ChargeKind::Check { max_delay } => packer.check(0, &limits, peek, max_delay),
-            ChargeKind::Reserve { .. } if peek => packer.check(0, &limits, true, None),
-            ChargeKind::Reserve { ttl } => packer.reserve(0, &limits, ttl),
+            ChargeKind::Check { max_delay, .. } => packer.check(0, &limits, peek, max_delay),
+            ChargeKind::Reserve { max_delay, .. } if peek => packer.check(0, &limits, true, max_delay),
+            ChargeKind::Reserve { ttl, max_delay } => packer.reserve_within(0, &limits, ttl, max_delay),
         }
         packer.supply(part.limits.iter().map(|limit| limit.request.options()));
         if ask == Ask::Precheck {
@@ -250,6 +258,7 @@ impl ServiceCall {
             v1::HashedCharge { ring_hash, table_hash, index, ..v1::HashedCharge::default() }
         });
         let outgoing = Outgoing::new(self.frame(packer), safety).with_permits(permits.collect()).with_denials(denials);
+        let outgoing = if let Ask::Hold(attempt) = ask { outgoing.with_attempt(Some(attempt)) } else { outgoing };
         let result = self.send(to, outgoing.reserving(check.correctable_for.filter(|_| !peek))).await;
         let result = result.map_err(|status| name_missing_policy(status, check.missing_policy.as_ref()));
         let mut decided =

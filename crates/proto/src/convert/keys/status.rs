@@ -11,7 +11,7 @@ use crate::v1::{self, ErrorCode};
 pub const DIVIDED: &str = "divided";
 
 /// The status code of each reason.
-const CODES: [(&str, Code); 11] = [
+const CODES: [(&str, Code); 12] = [
     (DIVIDED, Code::Unavailable),
     (trailers::KEY_REUSED, Code::InvalidArgument),
     (trailers::INVALID_HANDLE, Code::InvalidArgument),
@@ -23,6 +23,7 @@ const CODES: [(&str, Code); 11] = [
     (trailers::UNSUPPORTED, Code::Aborted),
     (trailers::STALE_REVISION, Code::Aborted),
     (trailers::NEEDS_FORCE, Code::Aborted),
+    (trailers::SUPERSEDED, Code::Aborted),
 ];
 
 /// Returns the error with `reason`, which is one of the constants in [`trailers`].

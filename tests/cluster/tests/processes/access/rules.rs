@@ -88,7 +88,7 @@ fn roles_for_call(path: &str) -> &'static str {
         | ("Keys", "OverrideList" | "Explain") => READS_USAGE,
         ("Checks", "ReportFalsePositive")
         | ("Keys", "Adjust" | "Renew" | "Release")
-        | ("Requests", "Reserve" | "Adjust" | "Block" | "RefundCheck")
+        | ("Requests", "Reserve" | "Adjust" | "Block" | "RefundCheck" | "GiveUp")
         | ("Requests", "RefundHandle" | "SettleHandle" | "RenewHandle" | "ReleaseHandle")
         | ("Limits", "Reserve" | "Refund" | "Settle" | "Adjust" | "Renew" | "Release") => CHECKS,
         ("Admin", "ClusterStatus" | "PolicyList" | "PolicyGet" | "PolicyLog")
@@ -263,6 +263,10 @@ async fn assert_patterns_bind_every_operation(caller: &Caller) {
     };
     for (call, request) in [
         ("Requests/RefundCheck", with_id.encode_to_vec()),
+        (
+            "Requests/GiveUp",
+            v1::GiveUpRequest { call: Some(v1::give_up_request::Call::Check(with_id)) }.encode_to_vec(),
+        ),
         ("Checks/Check", v1::CheckRequest { limits, ..Default::default() }.encode_to_vec()),
         ("Checks/Check", v1::CheckRequest { caller_limits, ..Default::default() }.encode_to_vec()),
         (

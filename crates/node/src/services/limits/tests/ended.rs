@@ -21,7 +21,12 @@ pub(super) fn keys_of_halves() -> [String; 2] {
 
 /// Reserves for a minute, under the idempotency `key`, or else under a request ID that lasts an hour.
 async fn reserve(cluster: &MemoryCluster, limits: &[CallerLimit], key: &str) -> v1::ReserveResponse {
-    let call = Some(v1::ReserveRequest { limits: limits.to_vec(), ttl_us: None, idempotency_key: key.into() });
+    let call = Some(v1::ReserveRequest {
+        max_delay_us: None,
+        limits: limits.to_vec(),
+        ttl_us: None,
+        idempotency_key: key.into(),
+    });
     let request = Request::new(v1::ReserveWithId { request: key.is_empty().then(|| lasting(3_600)), call });
     v1::requests_server::Requests::reserve(&cluster.service(), request).await.unwrap().into_inner()
 }

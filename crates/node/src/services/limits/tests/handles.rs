@@ -11,7 +11,8 @@ pub(super) fn with(handle: &str, idempotency_key: &str) -> Request<v1::HandleReq
 
 impl MemoryCluster {
     pub(super) async fn reserve(&self, limits: &[CallerLimit], ttl_us: Option<u64>) -> Result<String, Status> {
-        let request = v1::ReserveRequest { limits: limits.to_vec(), ttl_us, idempotency_key: String::new() };
+        let request =
+            v1::ReserveRequest { max_delay_us: None, limits: limits.to_vec(), ttl_us, idempotency_key: String::new() };
         Ok(self.service().reserve(Request::new(request)).await?.into_inner().handle.unwrap().text)
     }
 

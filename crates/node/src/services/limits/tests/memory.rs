@@ -76,7 +76,7 @@ async fn reservation_on_two_shards_that_finds_no_memory_charges_nothing() {
     cluster.set_bounds(no_memory());
     for key in ["", "k"] {
         let limits = cluster.keys().map(|key| limit("bucket", &key, 10)).into();
-        let reserve = v1::ReserveRequest { limits, ttl_us: None, idempotency_key: key.into() };
+        let reserve = v1::ReserveRequest { max_delay_us: None, limits, ttl_us: None, idempotency_key: key.into() };
         assert_eq!(reason(cluster.service().reserve(Request::new(reserve)).await), "idempotency_full");
         assert_eq!(cluster.keys().map(|key| cluster.used("bucket", &key)), [0, 0]);
     }

@@ -5,6 +5,7 @@ mod cluster;
 mod credits;
 mod ended;
 mod handles;
+mod holders;
 mod keys;
 mod memory;
 mod multi_shard;

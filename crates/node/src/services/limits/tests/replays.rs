@@ -13,7 +13,7 @@ impl MemoryCluster {
     async fn reserve_once(&self, cost: u64, idempotency_key: &str) -> Response<v1::ReserveResponse> {
         let (limits, idempotency_key) = (vec![limit("bucket", "a", cost)], idempotency_key.to_owned());
         self.service()
-            .reserve(Request::new(v1::ReserveRequest { limits, ttl_us: None, idempotency_key }))
+            .reserve(Request::new(v1::ReserveRequest { max_delay_us: None, limits, ttl_us: None, idempotency_key }))
             .await
             .unwrap()
     }

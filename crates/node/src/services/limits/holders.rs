@@ -1,0 +1,161 @@
+//! Gives up the attempts of a request ID, and sends its repeats on to the ID's successor.
+//!
+//! ```text
+//!  give-up ─► home shard ─► abandoned? ─► repeat the call ─► refund its grants
+//!  repeat ──► stored answer ─► abandoned? ─► refund its grants ─► moves on? ─► supersede ─► `superseded`
+//! ```
+//!
+//! The home shard ends a grant before any part is refunded, and from then on no attempt holds it. Every step is safe to
+//! repeat, so a repeat finishes what an interrupted give-up has left.
+//!
+//! Invariant: an ID is superseded only after its refund or rollback is complete, because no later call would finish that.
+
+use std::sync::Arc;
+
+use quorate_core::reasons;
+use quorate_proto::v1::ended::Cause;
+use quorate_proto::v1::give_up_request::Call;
+use quorate_proto::v1::handle_contents::Kind;
+use quorate_proto::v1::record_options::Attempt;
+use quorate_proto::{trailers, v1};
+use tonic::Status;
+
+use super::corrections::corrected;
+use super::multi_shard::Outcome;
+use super::records::CallId;
+use super::response::is_replayed;
+use super::sharded::{ChargeKind, ShardedCheck};
+use crate::auth::Permission;
+use crate::control::Feature;
+use crate::random::Random;
+use crate::services::forward::errors::{charged, has_reason, refused};
+use crate::services::forward::{Outgoing, ServiceCall};
+
+impl ServiceCall {
+    pub(super) async fn give_up(
+        mut self,
+        request: v1::GiveUpRequest,
+        random: Arc<dyn Random>,
+    ) -> Result<v1::CorrectionResponse, Status> {
+        self.access.require(Permission::Refund)?;
+        self.require(Feature::HOLDERS).await?;
+        let (mut check, key) = match request.call {
+            Some(Call::Check(v1::CheckWithId { request, call: Some(mut call) })) => {
+                self.prepare_check(&mut call, request).await?
+            }
+            Some(Call::Reserve(v1::ReserveWithId { request, call: Some(call) })) => {
+                self.prepare_reservation(call, request).await?
+            }
+            _ => return Err(incomplete()),
+        };
+        let Some(key @ CallId { attempt: Some(attempt), .. }) = key else { return Err(incomplete()) };
+        let step = Outgoing::claim(key.record).with_attempt(Some(Attempt::GivesUp(attempt.number)));
+        if !self.send(key.home, step).await?.record.is_abandoned {
+            return Ok(v1::CorrectionResponse::default());
+        }
+        let key = Some(CallId { attempt: None, skips_denial: false, ..key });
+        check.reserve_refund(key);
+        let (check, outcomes) = self.execute(check, key, &*random).await.map_err(|status| charged(status, true))?;
+        self.refund_abandoned(&check, &outcomes).await.map_err(|status| charged(status, true))
+    }
+
+    /// Returns how the grant with this `decision` has ended, if it has. Fails as superseded if the call must move on.
+    pub(super) async fn review_repeat(
+        &mut self,
+        key: CallId,
+        (check, outcomes): (&ShardedCheck, &[Outcome]),
+        decision: &v1::CheckResponse,
+        random: &dyn Random,
+    ) -> Result<Option<v1::Ended>, Status> {
+        let mut ended = self.ended(check, outcomes, decision).await?;
+        let is_abandoned = check.record.is_abandoned;
+        if is_abandoned && decision.allowed && !is_refunded_in_full(ended.as_ref()) {
+            let finished = Box::pin(self.finish_give_up(key, (check, outcomes), decision, random)).await;
+            ended = finished.map_err(|status| charged(status, true))?;
+        }
+        let Some(attempt) = key.attempt.filter(|attempt| attempt.moves_on) else { return Ok(ended) };
+        if quorate_core::planted!(RepeatServedOnRefundedGrant) && is_abandoned && decision.allowed {
+            return Ok(None);
+        }
+        let moves_on = if decision.allowed {
+            is_refunded_in_full(ended.as_ref()) && (is_abandoned || attempt.after_refund)
+        } else {
+            is_finished_denial(outcomes, decision)
+                && (attempt.after_denial || (attempt.after_lapsed_denial && has_lapsed(outcomes)))
+        };
+        if !moves_on {
+            return Ok(ended);
+        }
+        let step = Outgoing::claim(key.record).with_attempt(Some(Attempt::SupersedesUs(check.record.now.0)));
+        Box::pin(self.send(key.home, step)).await?;
+        Err(refused(trailers::SUPERSEDED, reasons::SUPERSEDED))
+    }
+
+    /// Refunds an abandoned grant, and reads what stays charged.
+    async fn finish_give_up(
+        &mut self,
+        key: CallId,
+        (check, outcomes): (&ShardedCheck, &[Outcome]),
+        decision: &v1::CheckResponse,
+        random: &dyn Random,
+    ) -> Result<Option<v1::Ended>, Status> {
+        self.refund_abandoned(check, outcomes).await?;
+        let (check, again) = self.execute(check.clone(), Some(key), random).await?;
+        if !is_replayed(&again) {
+            return Err(Status::unavailable("the stored answer has just expired; repeat the call"));
+        }
+        self.ended(&check, &again, decision).await
+    }
+
+    /// Refunds a grant, unless it is a denial, or a reservation that was settled or has expired.
+    async fn refund_abandoned(
+        &self,
+        check: &ShardedCheck,
+        outcomes: &[Outcome],
+    ) -> Result<v1::CorrectionResponse, Status> {
+        if quorate_core::planted!(GiveUpRefundsFirstPart)
+            && matches!(check.kind, ChargeKind::Check { .. })
+            && outcomes.iter().all(Outcome::is_allowed)
+        {
+            return Ok(corrected(&self.refund_parts(check, &outcomes[..1]).await?).0);
+        }
+        let ChargeKind::Reserve { ttl, .. } = check.kind else {
+            return Ok(corrected(&self.refund_parts(check, outcomes).await?).0);
+        };
+        if !outcomes.iter().all(Outcome::is_allowed) {
+            return Ok(v1::CorrectionResponse::default());
+        }
+        let handle = self.issue(Kind::Reservation, ttl, check, outcomes, Vec::new()).text;
+        let is_over =
+            |status| has_reason(status, trailers::HANDLE_SPENT) || has_reason(status, trailers::HANDLE_EXPIRED);
+        match Box::pin(self.clone().refund(v1::HandleRequest { handle, ..Default::default() })).await {
+            Err(ref status) if is_over(status) => Ok(v1::CorrectionResponse::default()),
+            refunded => Ok(refunded?.0),
+        }
+    }
+}
+
+fn incomplete() -> Status {
+    Status::invalid_argument("the give-up needs a check or a reservation, with its request ID and attempt")
+}
+
+/// Returns whether a new charge would bill nothing twice. A refund cannot lower a total that is final.
+fn is_refunded_in_full(ended: Option<&v1::Ended>) -> bool {
+    ended.is_some_and(|ended| ended.cause() == Cause::Refunded && ended.charged.iter().all(|units| *units == 0))
+}
+
+/// Returns whether `decision` is an earlier call's denial, and no part of it can still be charged.
+fn is_finished_denial(outcomes: &[Outcome], decision: &v1::CheckResponse) -> bool {
+    let is_denied = |outcome: &Outcome| outcome.decided().is_some_and(|part| part.replayed && !part.answer.allowed);
+    outcomes.iter().any(is_denied)
+        && outcomes.iter().all(|outcome| outcome.decided().is_some())
+        && decision.limits.iter().all(|limit| !limit.charged)
+}
+
+/// Returns whether the `retry_after` of each denied part has passed, by the time of its shard.
+fn has_lapsed(outcomes: &[Outcome]) -> bool {
+    let mut denied = outcomes.iter().filter_map(Outcome::decided).filter(|part| !part.answer.allowed);
+    denied.all(|part| {
+        part.answer.retry_after.is_some_and(|wait| part.receipt.stamp.saturating_add(wait) <= part.record.now)
+    })
+}
