@@ -21,6 +21,7 @@ use crate::local::denial_cache::DenialCache;
 use crate::local::denied_keys::DeniedKeys;
 use crate::local::fallback::{FallbackOverrides, Fallbacks};
 use crate::local::in_flight::InFlightLimit;
+use crate::task::Runtime;
 use crate::telemetry::observe;
 use crate::transport::grpc::{Grpc, STILL_RESOLVING};
 use crate::transport::pool::Pool;
@@ -52,6 +53,7 @@ pub struct ClientBuilder {
     remember_denials: Duration,
     lease_lifetime: Duration,
     overrides: FallbackOverrides,
+    lost_policies_as_outage: bool,
     max_in_flight: Option<usize>,
     queue: usize,
     grpc: Grpc,
@@ -74,6 +76,7 @@ impl Default for ClientBuilder {
             remember_denials: caps::DENIAL_CACHE_TTL,
             lease_lifetime: caps::LEASE_LIFETIME,
             overrides: FallbackOverrides::new(),
+            lost_policies_as_outage: false,
             max_in_flight: None,
             queue: 0,
             grpc: Grpc::default(),
@@ -254,7 +257,7 @@ impl ClientBuilder {
     ///   The message lists the error of each node.
     pub async fn connect(self) -> Result<Client, Error> {
         let grpc = Arc::new(self.grpc.clone());
-        self.connect_over(grpc, seed()).await
+        self.connect_with(grpc, None, seed()).await
     }
 
     /// Returns a client immediately and connects in the background, so that a service can start while the cluster is
@@ -285,7 +288,7 @@ impl ClientBuilder {
     /// ```
     pub fn connect_lazily(self) -> Result<Client, Error> {
         let grpc = Arc::new(self.grpc.clone());
-        self.connect_lazily_over(grpc, seed())
+        self.start(grpc, None, seed())
     }
 
     /// Creates a client for [calls with idempotency keys and handles](crate::limits). It uses only this builder's
@@ -296,11 +299,18 @@ impl ClientBuilder {
     pub fn limits(&self) -> Result<Limits, Error> {
         let endpoints = address::endpoints(&self.endpoints)?;
         self.grpc.credentials.validate()?;
-        Ok(Limits { unary: Unary::new(self.connections(endpoints, seed())) })
+        let pool = Pool::new(endpoints, self.grpc.credentials.clone(), Runtime::default(), seed());
+        Ok(Limits { unary: Unary::new(Connections::new(pool, self.fake.0.clone(), None)) })
     }
 
-    fn connections(&self, endpoints: Vec<String>, seed: u64) -> Arc<Connections> {
-        Connections::new(Pool::new(endpoints, self.grpc.credentials.clone(), seed), self.fake.0.clone())
+    /// Sets whether a cluster that has lost its policies counts as unavailable. By default, a check of such a policy fails
+    /// with [`ErrorKind::UnknownPolicy`], and no fallback applies.
+    ///
+    /// A policy is lost if the cluster has no policies at all, or has replaced one that had it. The check is then allowed if
+    /// all its limits fail open: by the call's setting, [this builder's](Self::on_unavailable), or the policy's last known
+    /// one. Otherwise it fails with [`ErrorKind::Unavailable`]. Any other unknown name stays an error.
+    pub fn lost_policies_as_outage(self, is_outage: bool) -> Self {
+        ClientBuilder { lost_policies_as_outage: is_outage, ..self }
     }
 
     /// Sends the unary calls to `nodes`.
@@ -322,8 +332,12 @@ impl ClientBuilder {
     /// Like [`connect`](Self::connect), with a custom transport and random seed. Used by the simulator.
     #[doc(hidden)]
     pub async fn connect_over(self, wire: Arc<dyn Wire>, seed: u64) -> Result<Client, Error> {
+        self.connect_with(Arc::clone(&wire), Some(wire), seed).await
+    }
+
+    async fn connect_with(self, wire: Arc<dyn Wire>, unary: Option<Arc<dyn Wire>>, seed: u64) -> Result<Client, Error> {
         let (endpoints, within) = (self.endpoints.clone(), self.connect_timeout);
-        let client = self.connect_lazily_over(wire, seed)?;
+        let client = self.start(wire, unary, seed)?;
         let engine = &client.dispatcher.engine;
         match timeout(within, engine.routes_after(0)).await {
             Ok(Ok(())) => {
@@ -344,22 +358,26 @@ impl ClientBuilder {
         }
     }
 
-    /// Like [`connect_lazily`](Self::connect_lazily), with a custom transport and random seed.
-    pub(crate) fn connect_lazily_over(self, wire: Arc<dyn Wire>, seed: u64) -> Result<Client, Error> {
+    /// Like [`connect_lazily`](Self::connect_lazily), with a custom transport and random seed. Unary calls are offered to
+    /// `unary` first.
+    pub(crate) fn start(self, wire: Arc<dyn Wire>, unary: Option<Arc<dyn Wire>>, seed: u64) -> Result<Client, Error> {
         let endpoints = address::endpoints(&self.endpoints)?;
         let deadline = response_timeout(self.deadline);
         let in_flight_limit = self.max_in_flight.map(|calls| InFlightLimit::new(calls, self.queue)).transpose()?;
         validate_overrides(&self.overrides)?;
         self.grpc.credentials.validate()?;
         observe::describe();
-        let connections = self.connections(endpoints.clone(), seed);
-        let fallbacks = Fallbacks::new(self.overrides, Jitter::seeded(!seed));
+        let fallbacks = Fallbacks::new(self.overrides, self.lost_policies_as_outage, Jitter::seeded(!seed));
         let denial_cache = DenialCache::new(self.remember_denials, seed, Arc::clone(&wire));
-        let engine = engine::start(Arc::clone(&wire), endpoints, seed, deadline, self.connect_timeout);
+        let engine = engine::start(Arc::clone(&wire), endpoints.clone(), seed, deadline, self.connect_timeout);
+        let pool = Pool::new(endpoints, self.grpc.credentials, Runtime::current(engine.changes.clone()), seed);
+        // All clients of a fake cluster have one seed, but their attempts must differ.
+        let attempt_seed = if self.fake.0.is_some() { self::seed() } else { seed.rotate_left(32) ^ 1 };
+        let connections = Connections::new(pool, self.fake.0, unary);
         let connect_deadline = Instant::now() + self.connect_timeout.min(caps::DEADLINE_MAX);
         let dispatcher = Dispatcher::new(
             engine,
-            (wire, connections),
+            (wire, connections, Jitter::seeded(attempt_seed)),
             deadline,
             (denial_cache, DeniedKeys::new(seed)),
             fallbacks,

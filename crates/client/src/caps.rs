@@ -118,6 +118,8 @@ pub(crate) const ACQUIRE_MIN_BACKOFF: Duration = Duration::from_millis(1);
 pub(crate) const ACQUIRE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The most waiters that one grant lets make their attempts together.
 pub(crate) const WAITERS_PER_GRANT: usize = 256;
+/// The interval at which the first waiter of a line must show that it is still polled. If it misses one, the next may pass.
+pub(crate) const WAITER_PING_INTERVAL: Duration = Duration::from_millis(100);
 /// Deadline of a background refund. Also how long after its own deadline the client waits for the response to a
 /// canceled check, to learn what to refund.
 pub(crate) const BACKGROUND_REFUND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -182,7 +184,7 @@ pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a read-only admin call waits for one node before it also asks another, unless the deadline is too close. It
 /// is longer than a partitioned node takes to notice the partition.
 pub(crate) const ADMIN_HEDGE_DELAY: Duration = Duration::from_millis(1500);
-/// Rounds over all endpoints after which a call of `Admin` or `Limits` gives up if no node has responded.
+/// Rounds over all endpoints after which a call of `Admin`, or of `Limits` without a client, ends if no node has responded.
 pub(crate) const UNANSWERED_ROUNDS: u32 = 3;
 /// Default deadline of a call of `Limits`. It covers a failover.
 pub(crate) const LIMITS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -198,6 +200,10 @@ pub(crate) const LIMITS_REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const LIMITS_DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 /// Default time for which the cluster keeps the answer to a request ID.
 pub(crate) const REQUEST_TTL: Duration = Duration::from_secs(600);
+/// The time for which the client tries to give up an attempt. A late give-up is safe, and ends a wrong charge.
+pub(crate) const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of successors after which a request gets its stored denial, even if that has lapsed.
+pub(crate) const LAPSED_DENIALS: u32 = 63;
 /// Maximum time for which the cluster keeps the answer to a request ID.
 pub(crate) const REQUEST_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The maximum size of the calls in one batch of `Limits`. Nodes accept 64 KiB.

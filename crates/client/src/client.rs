@@ -156,6 +156,12 @@ impl Client {
         self.dispatcher.finish_check(&mut spec, FallbackOptions::default(), observe::start_timer(), Err(error))
     }
 
+    /// Returns whether the cluster is known to use attempt numbers. Not part of the stable API.
+    #[doc(hidden)]
+    pub fn has_holders(&self) -> bool {
+        self.dispatcher.has_holders()
+    }
+
     /// Makes one attempt to decide a check with a request ID in a frame, within the client's deadline and `timeout`.
     /// After `None` or an error, only [`Limits`](crate::limits::Limits) can decide it. Not part of the stable API.
     #[doc(hidden)]
@@ -168,7 +174,7 @@ impl Client {
         // One invalid command would fail its whole frame.
         spec.validate().ok().zip(request.retention().ok())?;
         self.dispatcher
-            .try_request(spec, request, tokio::time::Instant::now() + timeout.min(self.dispatcher.deadline))
+            .try_request(spec, request, tokio::time::Instant::now() + timeout.min(self.dispatcher.deadline), None)
             .await
     }
 

@@ -77,6 +77,9 @@ pub enum ErrorKind {
     StaleRevision,
     /// The key that is to be erased has recorded totals or a balance. Invoice them, and then erase it with force.
     NeedsForce,
+    /// The call must be sent with its request ID's successor. Only a gateway that forwards its caller's attempt gets this.
+    #[doc(hidden)]
+    Superseded,
 }
 
 impl ErrorKind {
@@ -130,6 +133,7 @@ impl ErrorKind {
             Self::Unsupported => "unsupported",
             Self::StaleRevision => "stale_revision",
             Self::NeedsForce => "needs_force",
+            Self::Superseded => "superseded",
         }
     }
 }
@@ -223,6 +227,7 @@ impl Error {
                 | ErrorKind::CostAboveMax
                 | ErrorKind::UnknownPolicy
                 | ErrorKind::Unsupported
+                | ErrorKind::Superseded
         );
         if is_conclusive || self.may_have_charged() {
             return self;

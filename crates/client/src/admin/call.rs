@@ -235,7 +235,7 @@ impl<'a> Attempts for AdminAttempts<'a> {
                     self.hedge_at = None;
                     return match self.node_specific_error.take() {
                         Some(error) if !any_node_responded => Err(error),
-                        _ => Ok(Step::RoundEnded { any_node_responded }),
+                        _ => Ok(Step::RoundEnded { is_worth_waiting: any_node_responded }),
                     };
                 }
             }

@@ -271,7 +271,7 @@ impl Reservation {
     pub fn handle(&self) -> Option<&Handle> {
         match self.decision.stored.as_deref()? {
             StoredCharge::Handle(handle) => Some(handle),
-            StoredCharge::Check(_) | StoredCharge::Unrefundable => None,
+            StoredCharge::Check(_) | StoredCharge::Hold(_) | StoredCharge::Unrefundable => None,
         }
     }
 

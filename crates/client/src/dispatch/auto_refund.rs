@@ -245,8 +245,10 @@ impl Dispatcher {
     }
 
     /// Refunds a stored charge that no caller has received.
-    pub(super) async fn refund_unused(self: Arc<Self>, stored: Arc<StoredCharge>) {
-        if let Err(error) = self.unary(Some(caps::BACKGROUND_REFUND_TIMEOUT)).refund(&stored).await {
+    pub(crate) async fn refund_unused(self: Arc<Self>, stored: Arc<StoredCharge>) {
+        let is_hold = matches!(*stored, StoredCharge::Hold(_));
+        let timeout = if is_hold { caps::GIVE_UP_TIMEOUT } else { caps::BACKGROUND_REFUND_TIMEOUT };
+        if let Err(error) = self.unary(Some(timeout)).refund(&stored).await {
             tracing::debug!(%error, "failed to refund an unused charge; it stays charged");
         }
     }

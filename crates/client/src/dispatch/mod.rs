@@ -6,7 +6,8 @@
 //! - `leased` decides checks from leases, and `lease_task` renews and settles those.
 //! - `adjust` runs resets, adjustments, refunds and settlements, and `auto_refund` refunds the charges of canceled
 //!   calls, in the `background`.
-//! - `request` runs calls with a request ID, and `unary` sends those that no frame can carry.
+//! - `request` runs calls with a request ID, and `unary` sends those that no frame can carry. `give_up` ends their
+//!   unused grants, and `late_answer` does so in an older cluster.
 //! - `waiters` keeps the calls that wait for the same limits in order, and `reserved` tells what they can hope for.
 //! - `permits` renews and releases the permits of concurrency limits, and `releases` lets a new one wait for that.
 //!
@@ -16,6 +17,8 @@
 pub(crate) mod adjust;
 pub(crate) mod auto_refund;
 mod background;
+pub(crate) mod give_up;
+mod late_answer;
 mod lease_task;
 mod leased;
 mod multi_shard;
@@ -48,9 +51,10 @@ use self::retry::RetryState;
 use self::route_wait::UnknownPolicies;
 use self::unary::{Connections, KnownHandles};
 use self::waiters::Waiters;
+use crate::backoff::Jitter;
 use crate::caps;
 use crate::engine::EngineHandle;
-use crate::error::{Error, unexpected_response};
+use crate::error::{Error, ErrorKind, unexpected_response};
 use crate::local::denial_cache::{CacheMiss, DenialCache};
 use crate::local::denied_keys::DeniedKeys;
 use crate::local::fallback::{FallbackOptions, Fallbacks};
@@ -72,6 +76,7 @@ pub(crate) struct Dispatcher {
     pub(crate) wire: Arc<dyn Wire>,
     connections: Arc<Connections>,
     known_handles: KnownHandles,
+    attempt_numbers: Mutex<Jitter>,
     /// The time that the cluster has to respond to a check that sets no deadline of its own.
     pub(crate) deadline: Duration,
     denial_cache: Option<DenialCache>,
@@ -110,7 +115,7 @@ impl Dispatcher {
     /// Creates the dispatcher. Must be called within a tokio runtime.
     pub(crate) fn new(
         engine: EngineHandle,
-        (wire, connections): (Arc<dyn Wire>, Arc<Connections>),
+        (wire, connections, attempt_numbers): (Arc<dyn Wire>, Arc<Connections>, Jitter),
         deadline: Duration,
         (denial_cache, denied_keys): (Option<DenialCache>, DeniedKeys),
         fallbacks: Fallbacks,
@@ -120,7 +125,9 @@ impl Dispatcher {
         Dispatcher {
             engine,
             wire,
+            waiters: Arc::new(Waiters::new(connections.pool.runtime.clone())),
             connections,
+            attempt_numbers: Mutex::new(attempt_numbers),
             known_handles: KnownHandles::default(),
             deadline,
             denial_cache,
@@ -132,7 +139,6 @@ impl Dispatcher {
             background_refunds: BackgroundRefunds::new(),
             releases: Releases::default(),
             late_requests: Releases::default(),
-            waiters: Arc::default(),
             reserved: ReservedUnits::default(),
             denial_log: PolicyLogSamplers::default(),
             late_settlement_log: PolicyLogSamplers::default(),
@@ -312,6 +318,9 @@ impl Dispatcher {
         error: Error,
     ) -> Result<Decision, Error> {
         match self.engine.routes.load().as_ref() {
+            Some(routes) if error.kind() == ErrorKind::UnknownPolicy => {
+                self.fallbacks.decide_lost(&routes.policies, &self.engine.lost_policies.load(), spec, options, error)
+            }
             Some(routes) => self.fallbacks.decide(routes, &self.engine.time, spec, options, error),
             None => self.fallbacks.decide_without_topology(spec, options, error),
         }

@@ -41,6 +41,15 @@ impl Dispatcher {
         Failure::StaleRoute(Error::new(ErrorKind::Unavailable, NO_TOPOLOGY.to_owned()))
     }
 
+    /// Returns whether a call that reaches no node should keep trying. It should not if the client is closed or refused, or
+    /// has found no cluster within its connect timeout.
+    pub(crate) fn awaits_nodes(&self) -> bool {
+        if self.engine.routes.load().is_none() {
+            return matches!(self.no_topology(), Failure::StaleRoute(_));
+        }
+        !self.engine.close.is_closed() && !self.engine.endpoint_errors.is_refused()
+    }
+
     /// Returns the error that says why no endpoint has sent a topology.
     fn unreachable(&self) -> Error {
         Error::new(ErrorKind::Unavailable, format!("{NO_TOPOLOGY} ({})", self.engine.endpoint_errors.summary()))

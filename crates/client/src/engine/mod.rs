@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::{Epoch, NodeId, ShardId};
 use quorate_proto::framing::WakeFlag;
 use quorate_proto::v1;
@@ -42,7 +42,7 @@ use crate::task;
 use crate::time::ClusterTime;
 use crate::transport::dial;
 use crate::transport::wire::{FrameStream, Wire, WireError};
-use crate::types::policies::CurrentPolicyVersion;
+use crate::types::policies::{CurrentPolicyVersion, LostPolicies};
 
 /// A message to the engine from a dialing task or a caller.
 pub(crate) enum Event {
@@ -61,6 +61,7 @@ pub(crate) struct EngineHandle {
     /// Counts the replacements of `routes`.
     pub(crate) changes: watch::Receiver<u64>,
     pub(crate) policy_version: Arc<CurrentPolicyVersion>,
+    pub(crate) lost_policies: Arc<ArcSwap<LostPolicies>>,
     pub(crate) endpoint_errors: Arc<EndpointErrors>,
     pub(crate) time: Arc<ClusterTime>,
     /// Jitter for the callers' retries.
@@ -99,6 +100,7 @@ impl EngineHandle {
 pub(crate) struct Engine {
     routes: Arc<ArcSwapOption<Routes>>,
     policy_version: Arc<CurrentPolicyVersion>,
+    lost_policies: Arc<ArcSwap<LostPolicies>>,
     changed: watch::Sender<u64>,
     endpoint_errors: Arc<EndpointErrors>,
     endpoints: Vec<String>,
@@ -161,6 +163,7 @@ pub(crate) fn start(
     let (changed, changes) = watch::channel(0);
     let routes = Arc::new(ArcSwapOption::empty());
     let policy_version = Arc::new(CurrentPolicyVersion::default());
+    let lost_policies = Arc::<ArcSwap<LostPolicies>>::default();
     let endpoint_errors = Arc::new(EndpointErrors::new(endpoints.len()));
     let time = Arc::new(ClusterTime::new(wire.wall()));
     let watch = TopologyWatch {
@@ -179,6 +182,7 @@ pub(crate) fn start(
     let engine = Engine {
         routes: routes.clone(),
         policy_version: policy_version.clone(),
+        lost_policies: lost_policies.clone(),
         changed,
         endpoint_errors: endpoint_errors.clone(),
         endpoints,
@@ -213,6 +217,7 @@ pub(crate) fn start(
         routes,
         changes,
         policy_version,
+        lost_policies,
         endpoint_errors,
         time,
         jitter: retry_jitter,
@@ -327,6 +332,11 @@ impl Engine {
         self.escrow_policies = with_escrow.map(|policy| policy.id.0).collect();
         self.stale_topology.on_routes(&routes);
         self.policy_version.set(&routes.policies);
+        if let Some(before) = self.routes.load().as_ref()
+            && let Some(lost) = self.lost_policies.load().after(&before.policies, &routes.policies)
+        {
+            self.lost_policies.store(Arc::new(lost));
+        }
         self.routes.store(Some(routes));
         self.changed.send_modify(|changes| *changes += 1);
         for (node, generation) in ended {

@@ -7,7 +7,7 @@ use http::Extensions;
 /// A request extension that holds the peer address of the connection.
 ///
 /// Insert it if the address is not found automatically. It is found for axum 0.8 (feature `axum`, served with
-/// `into_make_service_with_connect_info`) and for tonic 0.14 (feature `tonic`).
+/// `into_make_service_with_connect_info`, or in a test with `MockConnectInfo`) and for tonic 0.14 (feature `tonic`).
 ///
 /// ```
 /// use quorate_client::identity::{ClientIp, Identify, Peer};
@@ -37,7 +37,9 @@ pub(super) const NO_PEER_ADVICE: &str = "the peer address of its connection is n
 
 #[cfg(feature = "axum")]
 fn from_axum(extensions: &Extensions) -> Option<SocketAddr> {
-    extensions.get::<axum::extract::ConnectInfo<SocketAddr>>().map(|info| info.0)
+    use axum::extract::connect_info::{ConnectInfo, MockConnectInfo};
+    let real = extensions.get::<ConnectInfo<SocketAddr>>().map(|info| info.0);
+    real.or_else(|| extensions.get::<MockConnectInfo<SocketAddr>>().map(|info| info.0))
 }
 
 #[cfg(not(feature = "axum"))]

@@ -67,6 +67,9 @@ impl Decided {
     /// [`Client::refund`](crate::Client::refund). Only the first call across all clones returns it. Returns `None` if
     /// the decision charged nothing.
     ///
+    /// With a request ID, the refund speaks only for this request. The order stays billed if a repeat of it, or the request
+    /// that this one repeats, has been served.
+    ///
     /// ```
     /// # async fn f(client: quorate_client::Client, decided: quorate_client::layer::Decided) {
     /// if let Some(charge) = decided.take_charge() {

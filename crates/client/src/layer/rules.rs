@@ -174,7 +174,7 @@ impl Rules {
             check = check.refund_if_late();
         }
         if let Some(id) = self.request_id.as_ref().and_then(|choose| choose(request)) {
-            check = check.request_id(id.charge_if_refunded());
+            check = check.request_id(id.for_middleware());
         }
         if let Some(delay) = self.max_delay {
             check = check.max_delay(delay);
@@ -309,11 +309,8 @@ impl Rules {
         add_headers(&self.dialects, decided, decided.age(), window, wall::now, response);
     }
 
-    /// Delays the request by `wait`. If the request is canceled meanwhile, its charge is refunded.
-    pub(super) async fn delay_request(&self, decided: &Decided, wait: Duration) {
-        // The charge of a replay belongs to an earlier request.
-        let guard = RefundGuard::new(&self.client.dispatcher, if decided.replayed { None } else { decided.charge() });
-        tokio::time::sleep(wait).await;
-        guard.keep();
+    /// Returns the guard that refunds a request if it ends before it reaches the service.
+    pub(super) fn refund_guard(&self, decided: &Decided) -> RefundGuard {
+        RefundGuard::new(&self.client.dispatcher, decided.charge())
     }
 }

@@ -76,8 +76,10 @@ where
                 if !wait.is_zero() {
                     // Drop the ready instance, so that other requests can use its capacity during the delay.
                     inner = inner.clone();
-                    rules.delay_request(decided, *wait).await;
+                    let guard = rules.refund_guard(decided);
+                    tokio::time::sleep(*wait).await;
                     poll_fn(|cx| inner.poll_ready(cx)).await?;
+                    guard.keep();
                 }
             }
             let mut response = inner.call(Request::from_parts(parts, body)).await?;

@@ -16,7 +16,8 @@ pub use self::principal::{Action, Principal};
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::calls::block::block_length;
-use crate::dispatch::unary::{Caller, Unary, to_wire};
+use crate::dispatch::give_up::{hold_on_check, hold_on_reservation};
+use crate::dispatch::unary::{Caller, Unary, to_reservation, to_wire};
 use crate::error::Error;
 use crate::transport::token::Token;
 use crate::transport::unary::Idempotency;
@@ -25,7 +26,18 @@ use crate::types::results::{Adjusted, Settled};
 pub use crate::types::results::{Checked, Handle, Renewed, Reserved};
 use crate::{Client, RequestId, caps};
 
+#[doc(hidden)]
+pub use crate::types::request::ForwardedAttempt;
+
 mod principal;
+
+/// The kind of call whose attempt is given up. Not part of the stable API.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub enum GivenUp {
+    Check { refundable: bool },
+    Reservation { ttl: Option<Duration> },
+}
 
 /// The calls of the gRPC API, one method for each.
 ///
@@ -185,13 +197,27 @@ impl Limits {
         self.decide(v1::LimitsCheckRequest { require_permit: true, ..to_wire(spec.into())? }).await
     }
 
-    /// Charges an estimate that can be settled for `ttl`: one minute by default, and at most one hour.
+    /// Charges an estimate that can be settled for `ttl`: one minute by default, and at most one hour. Nodes of releases up to
+    /// 0.5.0 ignore a [`max_delay`](CheckSpec::max_delay).
     pub async fn reserve(&self, spec: impl Into<CheckSpec<'_>>, ttl: Option<Duration>) -> Result<Reserved, Error> {
         let spec = spec.into();
-        if spec.peek || spec.max_delay.is_some() {
-            return Err(Error::invalid("a reservation cannot be a peek or have a max_delay"));
+        if spec.peek {
+            return Err(Error::invalid("a reservation cannot be a peek"));
         }
-        self.unary.reserve(to_wire(spec)?.limits, ttl).await
+        self.unary.reserve(to_reservation(to_wire(spec)?, ttl)).await
+    }
+
+    /// Gives up the [forwarded](RequestId::on_behalf) attempt of a check. Returns the number of limits that changed. Not part
+    /// of the stable API.
+    #[doc(hidden)]
+    pub async fn give_up(&self, id: &RequestId, spec: CheckSpec<'_>, call: GivenUp) -> Result<usize, Error> {
+        let check = to_wire(spec)?;
+        let hold = match call {
+            GivenUp::Check { refundable } => hold_on_check(id, v1::LimitsCheckRequest { refundable, ..check }),
+            GivenUp::Reservation { ttl } => hold_on_reservation(id, to_reservation(check, ttl)),
+        };
+        let unary = self.unary.clone();
+        self.unary.complete(async move { unary.refund(&hold).await }).await
     }
 
     /// Undoes a refundable check or a reservation. Returns the number of limits that changed.

@@ -55,7 +55,7 @@ impl Cancellation {
         self.is_canceled.store(true, Ordering::Relaxed);
     }
 
-    fn is_canceled(&self) -> bool {
+    pub(crate) fn is_canceled(&self) -> bool {
         self.is_canceled.load(Ordering::Relaxed)
     }
 }

@@ -189,10 +189,7 @@ impl FakeCluster {
     /// # Errors
     /// Same as [`ClientBuilder::connect_lazily`].
     pub fn connect_lazily_with(&self, builder: ClientBuilder) -> Result<Client, Error> {
-        builder
-            .endpoints(Nodes::endpoints())
-            .fake(self.nodes.clone())
-            .connect_lazily_over(Arc::new(self.nodes.clone()), 1)
+        builder.endpoints(Nodes::endpoints()).fake(self.nodes.clone()).start(Arc::new(self.nodes.clone()), None, 1)
     }
 
     /// Returns an [`Admin`] for the code under test. Its calls get a real node's validation, and the injected faults.
@@ -586,5 +583,11 @@ impl FakeCluster {
     /// Returns whether two keys belong to the same shard, in which case a check of both is one atomic command.
     pub fn on_one_shard(&self, one: &str, other: &str) -> bool {
         self.nodes.shard_of(one) == self.nodes.shard_of(other)
+    }
+
+    /// Makes the clients act as in a cluster of an older version. Not part of the stable API.
+    #[doc(hidden)]
+    pub fn announce_version(&self, version: u32) {
+        self.nodes.announce_version(version);
     }
 }

@@ -116,7 +116,7 @@ async fn dial_framed(
 }
 
 /// Returns the value of the header with which a node refuses a call that is meant for another cluster.
-pub(super) fn cluster_header(id: &[u8]) -> Option<AsciiMetadataValue> {
+pub(crate) fn cluster_header(id: &[u8]) -> Option<AsciiMetadataValue> {
     id.iter().map(|byte| format!("{byte:02x}")).collect::<String>().parse().ok()
 }
 

@@ -16,7 +16,7 @@ use super::credentials::{Credentials, Version};
 use super::grpc::{cluster_header, responsive_channel};
 use super::wire::WireError;
 use crate::caps;
-use crate::task;
+use crate::task::Runtime;
 
 /// A connection that may still be opening. It resolves once the node has responded on it.
 pub(crate) type Dial = Shared<BoxFuture<'static, Result<Channel, WireError>>>;
@@ -24,6 +24,8 @@ pub(crate) type Dial = Shared<BoxFuture<'static, Result<Channel, WireError>>>;
 /// The connections to a cluster's endpoints, and to the nodes that its topology adds to them.
 pub(crate) struct Pool {
     pub(crate) credentials: Credentials,
+    /// Runs the connections.
+    pub(crate) runtime: Runtime,
     endpoints: Vec<Arc<Peer>>,
     /// The index of the endpoint that calls try before the others.
     preferred: AtomicUsize,
@@ -96,10 +98,10 @@ impl Peer {
 
 impl Pool {
     /// Creates a pool of at least one address. `seed` chooses the first endpoint, so that clients spread out.
-    pub(crate) fn new(addresses: Vec<String>, credentials: Credentials, seed: u64) -> Pool {
+    pub(crate) fn new(addresses: Vec<String>, credentials: Credentials, runtime: Runtime, seed: u64) -> Pool {
         let preferred = AtomicUsize::new((seed % addresses.len().max(1) as u64) as usize);
         let endpoints = addresses.into_iter().map(|address| Peer::new(address, None)).collect();
-        Pool { credentials, endpoints, preferred, discovered: ArcSwap::default() }
+        Pool { credentials, runtime, endpoints, preferred, discovered: ArcSwap::default() }
     }
 
     /// Replaces the discovered nodes by those of a newer topology.
@@ -173,8 +175,10 @@ impl Pool {
             let silent = |_| WireError::new(format!("no response within {:?}", caps::DIAL_TIMEOUT_MAX));
             timeout(caps::DIAL_TIMEOUT_MAX, connect).await.map_err(silent)?
         };
-        let dial = dial.boxed().shared();
-        task::spawn(dial.clone());
+        // A connection belongs to the runtime that polls its dial, so callers await only the task.
+        let stopped = |_| Err(WireError::new("the runtime has shut down"));
+        let dial = self.runtime.spawn(dial).map(move |joined| joined.unwrap_or_else(stopped)).boxed().shared();
+        self.runtime.spawn(dial.clone());
         dial
     }
 }
@@ -185,7 +189,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn round_starts_at_the_leader_and_ends_with_failed_nodes() {
-        let pool = Pool::new(vec!["a".into(), "b".into()], Credentials::default(), 1);
+        let pool = Pool::new(vec!["a".into(), "b".into()], Credentials::default(), Runtime::default(), 1);
         let order = |leader| pool.round(leader).iter().map(|peer| peer.address.clone()).collect::<String>();
         pool.discover(&[1], 2, ["b".into(), "c".into(), "d".into()].iter());
         pool.discover(&[1], 1, ["e".into()].iter());

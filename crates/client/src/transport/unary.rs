@@ -47,19 +47,6 @@ impl Failover {
     pub(crate) fn may_retry(&self) -> bool {
         !(self.may_have_run && self.idempotency == Idempotency::NonIdempotent)
     }
-
-    /// Backs off after a failed round, or returns false if the call must give up. If no node responds, that is after a
-    /// few rounds instead of at the deadline, so that the caller learns it quickly.
-    async fn next_round(&mut self, any_node_responded: bool) -> bool {
-        self.rounds += 1;
-        let backoff = Jitter::seeded(SysRng.try_next_u64().unwrap_or_default()).backoff(self.rounds + 3);
-        let retry_at = Instant::now() + backoff;
-        if retry_at >= self.deadline || (!any_node_responded && self.rounds >= caps::UNANSWERED_ROUNDS) {
-            return false;
-        }
-        sleep_until(retry_at).await;
-        true
-    }
 }
 
 /// The outcome of one step of a call, other than a final error.
@@ -69,7 +56,8 @@ pub(crate) enum Step<T> {
     Failed,
     /// Every endpoint has failed. The next step starts another round.
     RoundEnded {
-        any_node_responded: bool,
+        /// If false, the call ends after a few rounds instead of at its deadline, so that a wrong endpoint fails quickly.
+        is_worth_waiting: bool,
     },
 }
 
@@ -84,21 +72,34 @@ pub(crate) trait Attempts {
 
     /// Returns the error of a call that no endpoint has completed.
     fn error(&self) -> Error;
+
+    /// Returns a random backoff after `failures` consecutive failures.
+    fn backoff(&self, failures: u32) -> Duration {
+        random_backoff(failures)
+    }
 }
 
 /// Makes attempts until one succeeds, an error is final, a repeat is not safe, or the deadline passes.
 pub(crate) async fn fail_over<A: Attempts>(attempts: &mut A) -> Result<A::Answer, Error> {
     loop {
-        let any_node_responded = match attempts.step().await? {
+        let is_worth_waiting = match attempts.step().await? {
             Step::Answered(answer) => return Ok(answer),
             Step::Failed if attempts.failover().may_retry() => continue,
             Step::Failed => return Err(attempts.error()),
-            Step::RoundEnded { any_node_responded } => any_node_responded,
+            Step::RoundEnded { is_worth_waiting } => is_worth_waiting,
         };
-        if !attempts.failover().next_round(any_node_responded).await {
+        attempts.failover().rounds += 1;
+        let Failover { rounds, deadline, .. } = *attempts.failover();
+        let retry_at = Instant::now() + attempts.backoff(rounds + 3);
+        if retry_at >= deadline || (!is_worth_waiting && rounds >= caps::UNANSWERED_ROUNDS) {
             return Err(attempts.error());
         }
+        sleep_until(retry_at).await;
     }
+}
+
+pub(crate) fn random_backoff(failures: u32) -> Duration {
+    Jitter::seeded(SysRng.try_next_u64().unwrap_or_default()).backoff(failures)
 }
 
 /// Returns an idempotency key that no other call has.

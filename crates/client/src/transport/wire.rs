@@ -155,6 +155,15 @@ pub trait Wire: Send + Sync + 'static {
     /// Sends a false-positive report to the node.
     fn report(&self, address: &str, report: v1::FalsePositiveReport) -> BoxFuture<'static, Result<(), ReportError>>;
 
+    /// Makes one attempt of a unary call, in place of gRPC. Returns `None` if the transport carries no such calls.
+    fn call(
+        &self,
+        _address: &str,
+        _call: v1::BatchedCall,
+    ) -> Option<BoxFuture<'static, Result<v1::BatchedResult, tonic::Status>>> {
+        None
+    }
+
     /// Returns whether connections to `address` are waiting for a name lookup.
     fn is_resolving(&self, _address: &str) -> bool {
         false

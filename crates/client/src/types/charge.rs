@@ -37,6 +37,8 @@ pub struct Charge {
 pub(crate) enum StoredCharge {
     Check(v1::CheckWithId),
     Handle(Handle),
+    /// An attempt's hold on the grant of its request ID. Its refund is a give-up.
+    Hold(v1::GiveUpRequest),
     /// A unary check with neither a request ID nor a handle.
     Unrefundable,
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use foldhash::HashMap;
-use quorate_core::{Mode, PolicyDef, PolicyDefs, PolicyId, PolicyVersion};
+use quorate_core::{Mode, OnUnavailable, PolicyDef, PolicyDefs, PolicyId, PolicyVersion};
 
 /// A compact identifier of a cluster: the first half of its random ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,6 +45,31 @@ impl Property {
             Property::Concurrency => policy.algorithm.is_concurrency(),
             Property::Blocking => policy.block_for.is_some(),
         }
+    }
+}
+
+/// The policies of a replaced cluster that its successor has not had yet, and what each does in an outage.
+#[derive(Debug, Default)]
+pub(crate) struct LostPolicies(HashMap<String, OnUnavailable>);
+
+impl LostPolicies {
+    pub(crate) fn get(&self, name: &str) -> Option<OnUnavailable> {
+        self.0.get(name).copied()
+    }
+
+    /// Returns the lost policies once `now` has followed `before`, unless none can have changed.
+    pub(crate) fn after(&self, before: &Policies, now: &Policies) -> Option<LostPolicies> {
+        let is_replaced = before.cluster != now.cluster && before.set.iter().next().is_some();
+        if !is_replaced && self.0.is_empty() {
+            return None;
+        }
+        let setting = |policy: &PolicyDef| match policy.mode {
+            Mode::Enforce => (policy.name.clone(), policy.on_unavailable),
+            _ => (policy.name.clone(), OnUnavailable::FailOpen),
+        };
+        let mut lost = if is_replaced { before.set.iter().map(setting).collect() } else { self.0.clone() };
+        lost.retain(|name, _| now.find(name).is_none());
+        Some(LostPolicies(lost))
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_proto::v1;
 use sha2::{Digest as _, Sha256};
 
 use crate::caps;
@@ -37,6 +38,32 @@ pub struct RequestId {
     pub(crate) charges_if_refunded: bool,
     /// Whether a replayed denial leads to the [successor](Self::advance), because the call waits for a grant.
     pub(crate) skips_denials: bool,
+    pub(crate) caller: CallerKind,
+    /// The number of successors that the call has moved on to.
+    successors: u32,
+    /// Set once the call has a number, from cluster version 7 on.
+    pub(crate) attempt: Option<v1::Attempt>,
+}
+
+/// The code that makes a call with a [`RequestId`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CallerKind {
+    Application,
+    /// Middleware, which moves on from a lapsed denial, and whose handler refunds only its own hold.
+    Middleware,
+    /// A gateway, whose own caller moves on to successors and gives up the attempts that it has numbered.
+    Gateway,
+}
+
+/// The attempt of a gateway's caller, and the stored answers from which that moves on. Not part of the stable API.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct ForwardedAttempt {
+    pub number: u64,
+    pub after_refund: bool,
+    pub after_denial: bool,
+    pub after_lapsed_denial: bool,
 }
 
 /// The kind of a [`RequestId`]'s text.
@@ -59,6 +86,9 @@ impl RequestId {
             keeps_denial: false,
             charges_if_refunded: false,
             skips_denials: false,
+            caller: CallerKind::Application,
+            successors: 0,
+            attempt: None,
         }
     }
 
@@ -95,6 +125,33 @@ impl RequestId {
         RequestId { charges_if_refunded: true, ..self }
     }
 
+    /// Returns the ID for middleware, whose check must also refund late grants. A refund of the decision then never takes
+    /// back what another request was served on. Not part of the stable API.
+    #[doc(hidden)]
+    pub fn for_middleware(self) -> Self {
+        RequestId { caller: CallerKind::Middleware, ..self.charge_if_refunded() }
+    }
+
+    /// Returns the ID for a gateway, which forwards its caller's `attempt`, if any. Not part of the stable API.
+    #[doc(hidden)]
+    pub fn on_behalf(self, attempt: Option<ForwardedAttempt>) -> Self {
+        let attempt = attempt.map(|ForwardedAttempt { number, after_refund, after_denial, after_lapsed_denial }| {
+            v1::Attempt { number, moves_on: true, after_refund, after_denial, after_lapsed_denial }
+        });
+        RequestId { caller: CallerKind::Gateway, attempt, ..self }
+    }
+
+    /// Gives the call its attempt `number`.
+    pub(crate) fn number(&mut self, number: u64) {
+        self.attempt = Some(v1::Attempt {
+            number,
+            moves_on: self.caller != CallerKind::Gateway,
+            after_refund: self.charges_if_refunded,
+            after_denial: self.skips_denials,
+            after_lapsed_denial: self.caller == CallerKind::Middleware,
+        });
+    }
+
     /// Returns the ID for a call that waits up to `wait`. Its first denial must be kept as long as its eventual grant.
     pub(crate) fn waiting(self, wait: Duration) -> Self {
         let ttl = self.ttl.unwrap_or(caps::REQUEST_TTL);
@@ -106,6 +163,11 @@ impl RequestId {
     /// language, must derive the same successors.
     pub(crate) fn advance(&mut self) {
         self.text = self.hashed("after");
+        self.successors += 1;
+        if let Some(attempt) = &mut self.attempt {
+            // Each repeat visits all predecessors, so a customer who never stops asking must not add to them forever.
+            attempt.after_lapsed_denial &= self.successors < caps::LAPSED_DENIALS;
+        }
     }
 
     /// Returns an ID that the cluster accepts whatever length a visitor has chosen, or `None` if it is empty.

@@ -1,5 +1,7 @@
 //! Tests request IDs and handles on a `Client`.
 
+use std::future::IntoFuture as _;
+
 use quorate_client::{Amounts, Charge, DecidedBy, EndCause, ErrorKind, Fallback, RequestId, limit};
 use tokio::time::{Instant, sleep};
 
@@ -97,8 +99,47 @@ async fn waiting_reservation_outlasts_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_refund_delays_the_repeats_of_its_own_key_only() {
+async fn repeat_of_a_refunded_late_grant_is_charged_anew() {
     let (cluster, client) = start().await;
+    cluster.set_slow(SECOND / 100);
+    let check = || client.check("quota", "k").request_id("order-1").refund_if_late();
+    let abandoned = || tokio::time::timeout(SECOND / 200, check());
+    assert!(matches!(tokio::join!(abandoned(), abandoned()), (Err(_), Err(_))));
+    sleep(SECOND).await;
+    assert_eq!((cluster.granted("quota", "k"), used(&cluster, "k")), (1, 0));
+    for replayed in [false, true] {
+        let repeat = check().await.unwrap();
+        assert_eq!((repeat.allowed, repeat.replayed, repeat.ended, used(&cluster, "k")), (true, replayed, None, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_with_an_id_or_a_handle_wait_for_a_node_until_their_deadline() {
+    let (cluster, client) = start().await;
+    let reserved = client.reserve("quota", "k").cost(4_000).request_id("job").await.unwrap();
+    let checked = client.check("quota", "k").cost(500).request_id("order").await.unwrap();
+    cluster.set_unavailable(true);
+    let long = 30 * SECOND;
+    let restart = async {
+        sleep(20 * SECOND).await;
+        cluster.set_unavailable(false);
+    };
+    let (settled, refunded, adjusted, repeated, ()) = tokio::join!(
+        reserved.settle(10).deadline(long).into_future(),
+        client.refund(checked).deadline(long).into_future(),
+        client.adjust("quota", "k", 2).request_id("rest").deadline(long).into_future(),
+        client.check("quota", "k").request_id(RequestId::new("again").retry(true)).deadline(long),
+        restart
+    );
+    assert!(settled.is_ok() && refunded.is_ok() && adjusted.is_ok() && repeated.is_ok());
+    assert_eq!(used(&cluster, "k"), 13);
+}
+
+#[tokio::test(start_paused = true)]
+async fn below_version_7_a_late_refund_delays_the_repeats_of_its_own_key_only() {
+    let (cluster, client) = start().await;
+    cluster.announce_version(6);
+    sleep(SECOND).await;
     cluster.set_slow(SECOND / 100);
     let check = |key| client.check("quota", key).request_id("order-1").refund_if_late();
     let other = apart(&cluster);

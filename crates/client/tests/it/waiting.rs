@@ -1,20 +1,23 @@
 //! Tests that waiters take nothing from other callers.
 
+use std::pin::pin;
+
 use futures::future::{join, join_all};
+use futures::stream::{self, StreamExt as _};
 use quorate_client::limit;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::corrections::{SECOND, apart, start, used};
 
 #[tokio::test(start_paused = true)]
-async fn waiter_that_is_not_polled_holds_its_line_only_for_its_wait() {
+async fn waiter_that_is_not_polled_lets_the_next_pass_and_is_served_later() {
     let (_cluster, client) = start().await;
     assert!(client.check("tokens", "k").cost(1_000).await.unwrap().allowed);
     let start = Instant::now();
     let mut forgotten = client.acquire("tokens", "k").cost(200).deadline(3 * SECOND).into_future();
     timeout(SECOND / 4, &mut forgotten).await.unwrap_err();
     assert!(client.acquire("tokens", "k").await.unwrap().allowed);
-    assert_eq!(start.elapsed().as_secs(), 3);
+    assert!(start.elapsed() < SECOND / 2, "{:?}", start.elapsed());
     assert!(forgotten.await.unwrap().allowed);
 }
 
@@ -79,8 +82,21 @@ async fn waiter_holds_its_line_while_its_own_client_could_settle() {
     let mut large = client.reserve("quota", "k").cost(500).wait(60 * SECOND).into_future();
     let small = async || client.acquire("quota", "k").deadline(SECOND).await.unwrap().allowed;
     timeout(2 * SECOND, &mut large).await.unwrap_err();
-    assert!(!small().await);
+    assert!(!join(small(), timeout(2 * SECOND, &mut large)).await.0);
     drop(open);
     timeout(2 * SECOND, &mut large).await.unwrap_err();
-    assert!(small().await);
+    assert!(join(small(), timeout(2 * SECOND, &mut large)).await.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn loop_over_buffered_waiters_that_also_waits_keeps_the_rate() {
+    let (_cluster, client) = start().await;
+    assert!(client.check("tokens", "k").cost(1_000).await.unwrap().allowed);
+    let turn = || async { client.acquire("tokens", "k").cost(10).await.unwrap().allowed };
+    let mut pages = pin!(stream::iter(0..20).map(|_| turn()).buffer_unordered(5));
+    let start = Instant::now();
+    while let Some(is_allowed) = pages.next().await {
+        assert!(is_allowed && turn().await);
+    }
+    assert!(start.elapsed().as_secs() < 7, "40 calls at 10 a second took {:?}", start.elapsed());
 }

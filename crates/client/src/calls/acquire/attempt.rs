@@ -6,9 +6,13 @@ use tokio::time::{Instant, sleep};
 
 use super::Acquire;
 use crate::caps;
+use crate::dispatch::give_up::{hold_on_check, hold_on_reservation};
+use crate::dispatch::unary::{to_reservation, to_wire};
 use crate::error::{Error, ErrorKind};
 use crate::local::fallback::FallbackOptions;
 use crate::telemetry::observe::{self, StartTime};
+use crate::time::to_duration;
+use crate::types::charge::StoredCharge;
 use crate::types::check_spec::CheckSpec;
 use crate::types::decision::Decision;
 use crate::types::policies::Property;
@@ -31,16 +35,17 @@ impl<'a> Acquire<'a> {
             }
         }
         let Some(id) = &mut self.request else { return self.attempt(until, false).await };
-        // All attempts and repeats must have the same content.
-        let spec = CheckSpec { max_delay: Some(self.deadline), ..self.spec.clone() };
         let decision = loop {
             let left = until.saturating_duration_since(Instant::now());
+            // All attempts and repeats of a check must have the same content. A reservation's delay is no part of that.
+            let max_delay = Some(if self.reserve.is_some() { left } else { self.deadline });
+            let spec = CheckSpec { max_delay, ..self.spec.clone() };
             let timeout = (left > caps::LIMITS_TIMEOUT && !dispatcher.may_allow(&spec, options)).then_some(left);
-            let error = match Box::pin(dispatcher.decide_request(spec.clone(), id, timeout, options)).await {
+            let error = match Box::pin(dispatcher.decide_request(spec, id, timeout, options)).await {
                 Ok(decision) => break decision,
                 Err(error) => error,
             };
-            // A unary call gives up early if no node responds, but this call waits out an outage.
+            // One attempt takes at most five minutes, but this call waits out any outage.
             let may_repeat = id.origin != Origin::Generated || !error.may_have_charged();
             if !(error.kind().is_unavailable() && may_repeat) || Instant::now() + caps::ACQUIRE_POLL_INTERVAL > until {
                 return Err(error);
@@ -53,10 +58,20 @@ impl<'a> Acquire<'a> {
         Ok(decision)
     }
 
+    /// Returns the call's hold on the grant of the caller's ID, if the cluster has holders.
+    pub(super) fn hold(&self) -> Option<StoredCharge> {
+        let id = self.request.as_ref().filter(|id| id.attempt.is_some() && id.origin == Origin::Caller)?;
+        let call = to_wire(CheckSpec { max_delay: Some(self.deadline), ..self.spec.clone() }).ok()?;
+        Some(match self.reserve {
+            None => hold_on_check(id, call),
+            Some(ttl) => hold_on_reservation(id, to_reservation(call, Some(to_duration(ttl)))),
+        })
+    }
+
     /// Returns whether a real attempt would do harm if it failed.
     fn peeks_first(&self, has_waited: bool) -> bool {
         let may_start_block = self.dispatcher.involves(&self.spec, Property::Blocking);
-        // A reservation has no `max_delay`.
+        // Older nodes ignore the `max_delay` of a reservation.
         let may_take_late_slot = self.reserve.is_some() && self.is_paced();
         // The shards that allow it would be charged until their refund, and a request ID's denial may be stored.
         let is_costly_poll = has_waited && (self.request.is_some() || self.dispatcher.is_multi_shard(&self.spec));

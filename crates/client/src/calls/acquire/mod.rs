@@ -4,12 +4,13 @@ mod attempt;
 mod outlook;
 
 use std::future::IntoFuture;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_core::{Floor, Micros, caps as core_caps};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::caps;
 use crate::dispatch::Dispatcher;
@@ -34,8 +35,8 @@ use crate::types::request::{Origin, RequestId};
 /// **`block_for`** the call peeks before it checks, so that waiting starts no block, unless another caller takes the
 /// units in between.
 ///
-/// The waiters of one client with the same limits and floors are served in order, whatever their costs. Among clients,
-/// the units go to the one that checks first.
+/// The waiters of one client with the same limits and floors are served in order, whatever their costs. A waiter whose
+/// future is not being polled lets the others pass. Among clients, the units go to the one that checks first.
 ///
 /// It resolves to a [`Decision`]:
 ///
@@ -181,9 +182,13 @@ impl<'a> Acquire<'a> {
         self.spec.validate().map_err(|error| observe::check_rejected(observe::start_timer(), &self.spec, error))?;
         self.request = self.request.take().map(|id| id.waiting(self.deadline));
         self.may_be_repeat = self.has_callers_id();
+        let place = self.dispatcher.waiters.arrive(&self.spec, until);
+        place.signal().answer_pings(pin!(self.wait(place, until))).await
+    }
+
+    async fn wait(&mut self, mut place: Place<'_>, until: Instant) -> Result<(Decision, Stopwatch), Error> {
         let is_retry = self.request.as_ref().is_some_and(|id| id.is_retry);
         let dispatcher = self.dispatcher;
-        let mut place = dispatcher.waiters.arrive(&self.spec, until);
         let mut polls = 0;
         let mut has_waited = false;
         let mut previous = Prospect::Speculative;
@@ -243,13 +248,22 @@ impl<'a> Acquire<'a> {
         Ok(Some(peeked))
     }
 
-    /// Sleeps until the slot that `grant` has in a leaky bucket is due. If that takes longer than `left`, as it can for a
-    /// reservation or with a request ID, refunds the grant and returns a denial.
+    /// Sleeps until the slot that `grant` has in a leaky bucket is due. If that takes longer than `left`, as it can with
+    /// a request ID or on older nodes, refunds the grant and returns a denial.
     async fn wait_for_slot(&self, mut grant: Decision, left: Duration) -> Decision {
         let Some(delay) = grant.delay.take() else { return grant };
         let is_own = !(grant.replayed && self.has_callers_id());
         if delay > left && is_own {
-            drop(RefundGuard::new(self.dispatcher, grant.take_charge()));
+            let charge = grant.take_charge();
+            match self.hold() {
+                // A repeat that came first would hold the grant, and sleep beyond its own deadline.
+                Some(hold) => {
+                    let give_up = Box::pin(Arc::clone(self.dispatcher).refund_unused(Arc::new(hold)));
+                    let _ =
+                        timeout(self.dispatcher.deadline, self.dispatcher.background_refunds.complete(give_up)).await;
+                }
+                None => drop(RefundGuard::new(self.dispatcher, charge)),
+            }
             grant.stored = None;
             grant.limits.iter_mut().for_each(LimitDecision::mark_refunded);
             grant.summarize_limits();

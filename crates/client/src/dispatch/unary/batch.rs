@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use crate::caps;
-use crate::task;
+use crate::task::Runtime;
 use crate::transport::grpc::{self, connection_error};
 
 /// The address of a node, and the headers of the calls to it.
@@ -43,8 +43,8 @@ struct State {
     paused_until: Option<Instant>,
 }
 
-#[derive(Clone, Default)]
-pub(super) struct Batcher(Arc<Mutex<State>>);
+#[derive(Clone)]
+pub(super) struct Batcher(Arc<(Mutex<State>, Runtime)>);
 
 /// Sends the queued calls of one destination. If its runtime stops first, it hands them back.
 struct Flush {
@@ -72,8 +72,13 @@ impl Drop for Flush {
 }
 
 impl Batcher {
+    pub(super) fn new(runtime: Runtime) -> Batcher {
+        Batcher(Arc::new((Mutex::default(), runtime)))
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        let (state, _) = &*self.0;
+        state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the result, or `None` if the caller must send the call by itself.
@@ -94,7 +99,8 @@ impl Batcher {
             queued.len() == 1
         };
         if is_first {
-            task::spawn(Flush { batcher: self.clone(), destination: Some(destination) }.run(channel.clone()));
+            let (_, runtime) = &*self.0;
+            runtime.spawn(Flush { batcher: self.clone(), destination: Some(destination) }.run(channel.clone()));
         }
         let result = outcome.await.unwrap_or_else(|_| Some(Err(Status::unknown("the node sent no result"))))?;
         Some(result.and_then(or_status))
@@ -162,7 +168,7 @@ fn divide(calls: Vec<Queued>) -> Vec<Vec<Queued>> {
 }
 
 /// Fails with the status that the call would have got by itself, if any.
-fn or_status(result: v1::BatchedResult) -> Result<v1::BatchedResult, Status> {
+pub(super) fn or_status(result: v1::BatchedResult) -> Result<v1::BatchedResult, Status> {
     if result.code == 0 {
         return Ok(result);
     }

@@ -2,6 +2,8 @@
 //!
 //! Any failure that is not final leads to the next node, in rounds, until the deadline. A call that charges and has
 //! no idempotency key is not safe to repeat, so it also ends with the first attempt that may have been executed.
+//!
+//! The call of a client waits for its nodes as long as a frame does, and stays with the same cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,18 +23,18 @@ use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::Unary;
-use super::batch::{Destination, request};
+use super::batch::{Destination, or_status, request};
 use super::results::malformed;
 use super::route::Route;
 use super::status::{classify, is_unsent};
+use super::{Unary, micros};
 use crate::caps;
 use crate::error::{Error, ErrorKind, group_by_error};
 use crate::transport::grpc::{connection_error, status_message};
 use crate::transport::pool::Peer;
 use crate::transport::rpc::{self, Encoded};
 use crate::transport::token::Token;
-use crate::transport::unary::{Attempts, Failover, Idempotency, Step, fail_over};
+use crate::transport::unary::{Attempts, Failover, Idempotency, Step, fail_over, random_backoff};
 
 /// The result of one attempt.
 pub(super) type Answer = Result<v1::BatchedResult, Status>;
@@ -128,6 +130,15 @@ impl PooledAttempts<'_> {
             let answer = self.bounded(peer, self.attempt_deadline(), answer).await;
             return self.conclude(answer);
         }
+        if let Some(wire) = &connections.wire {
+            let deadline = self.attempt_deadline();
+            let timeout_us = micros(deadline.saturating_duration_since(Instant::now()));
+            if let Some(answer) = wire.call(&peer.address, v1::BatchedCall { timeout_us, method: self.method.clone() })
+            {
+                let answer = self.bounded(peer, deadline, answer).await.and_then(or_status);
+                return self.conclude(answer);
+            }
+        }
         let dial = connections.pool.connect(peer);
         let dial_timeout = if peer.is_worth_waiting_for() { caps::LIMITS_DIAL_TIMEOUT } else { Duration::ZERO };
         let channel =
@@ -137,8 +148,10 @@ impl PooledAttempts<'_> {
                 Err(_) => return Ok(Err("no response to the connection attempt".to_owned())),
             };
         let authorization = self.authorization.clone();
-        let to = Destination { address: peer.address.clone(), cluster: peer.cluster.clone(), authorization };
+        let cluster = self.route.as_ref().map_or_else(|| peer.cluster.clone(), Route::cluster);
+        let to = Destination { address: peer.address.clone(), cluster, authorization };
         let deadline = self.attempt_deadline();
+        self.ensure_wanted()?;
         let answer = self.bounded(peer, deadline, self.send(&to, &channel, deadline)).await;
         match &answer {
             Ok(_) if self.route.is_none() => connections.discover_if_due(&to, channel),
@@ -146,6 +159,21 @@ impl PooledAttempts<'_> {
             _ => {}
         }
         self.conclude(answer)
+    }
+
+    /// Fails if the caller has gone before any attempt may have been executed.
+    fn ensure_wanted(&self) -> Result<(), Error> {
+        let is_canceled = self.unary.late.as_ref().is_some_and(|late| late.cancellation.is_canceled());
+        if is_canceled && !self.failures.failover.may_have_run { Err(self.failures.error()) } else { Ok(()) }
+    }
+
+    /// Returns whether the call should go on until its deadline.
+    fn is_worth_waiting(&self) -> bool {
+        if quorate_core::planted!(UnaryCallQuitsEarly) {
+            return false;
+        }
+        let awaits_nodes = self.unary.dispatcher.as_ref().is_some_and(|dispatcher| dispatcher.awaits_nodes());
+        self.failures.transient.is_some() || (awaits_nodes && !self.failures.is_unsupported)
     }
 
     fn attempt_deadline(&self) -> Instant {
@@ -194,11 +222,12 @@ impl Attempts for PooledAttempts<'_> {
     }
 
     async fn step(&mut self) -> Result<Step<v1::BatchedResult>, Error> {
+        self.ensure_wanted()?;
         let peer = match self.next_peer() {
             Some(peer) if Instant::now() < self.failures.failover.deadline => peer,
             _ => {
                 self.round = None;
-                return Ok(Step::RoundEnded { any_node_responded: self.failures.transient.is_some() });
+                return Ok(Step::RoundEnded { is_worth_waiting: self.is_worth_waiting() });
             }
         };
         match self.attempt(&peer).await? {
@@ -210,7 +239,7 @@ impl Attempts for PooledAttempts<'_> {
                 self.failures.errors.insert(peer.address.clone(), error);
                 let connections = &self.unary.connections;
                 // The pool would dial a node that has failed.
-                if connections.fake.is_none() {
+                if connections.fake.is_none() && connections.wire.is_none() {
                     connections.pool.avoid(&peer);
                 }
                 Ok(Step::Failed)
@@ -220,6 +249,13 @@ impl Attempts for PooledAttempts<'_> {
 
     fn error(&self) -> Error {
         self.failures.error()
+    }
+
+    fn backoff(&self, failures: u32) -> Duration {
+        self.unary
+            .dispatcher
+            .as_ref()
+            .map_or_else(|| random_backoff(failures), |dispatcher| dispatcher.backoff(failures))
     }
 }
 
@@ -317,6 +353,7 @@ fn encode(method: Option<&Method>) -> Encoded {
         Some(Method::AdjustWithId(call)) => rpc::encode(requests::ADJUST, call),
         Some(Method::Block(call)) => rpc::encode(requests::BLOCK, call),
         Some(Method::RefundCheck(call)) => rpc::encode(requests::REFUND_CHECK, call),
+        Some(Method::GiveUp(call)) => rpc::encode(requests::GIVE_UP, call),
         None => rpc::encode(limits::AUTHENTICATE, &v1::AuthenticateRequest {}),
     }
 }

@@ -44,14 +44,17 @@ pub(super) struct Charge<'a> {
     deadline: Instant,
     /// The kind of error of an attempt in a frame that may have been executed.
     lost: Option<ErrorKind>,
+    /// Whether a frame has been refused as a repeat. The attempt may then hold the grant.
+    may_hold: bool,
 }
 
 impl Unary {
     /// Starts a call that charges.
     pub(super) fn charge(&self) -> Result<Charge<'_>, Error> {
         let retry = self.is_retry || self.keeps_denials.unwrap_or(self.request_id.is_none());
-        let request = |id| Identity::Request(v1::RequestId { id, ttl_us: self.request_ttl.map(micros), retry });
-        let identity = match (&self.request_id, &self.idempotency_key) {
+        let ttl_us = self.request_ttl.map(micros);
+        let request = |id| Identity::Request(v1::RequestId { id, ttl_us, retry, attempt: self.attempt });
+        let identity = match (self.request_id.as_ref().or(self.generated_id.as_ref()), &self.idempotency_key) {
             (Some(_), Some(_)) => {
                 return Err(Error::invalid("the call has both a request ID and an idempotency key; send one of them"));
             }
@@ -69,7 +72,7 @@ impl Unary {
             timeout = self.request_ttl.map_or(timeout, |ttl| timeout.min(ttl / 2));
         }
         let started = Instant::now();
-        Ok(Charge { unary: self, identity, started, deadline: started + timeout, lost: None })
+        Ok(Charge { unary: self, identity, started, deadline: started + timeout, lost: None, may_hold: false })
     }
 }
 
@@ -88,7 +91,7 @@ impl Charge<'_> {
     }
 
     fn caller_deadline(&self) -> Instant {
-        self.unary.abandoned_at.unwrap_or(self.deadline)
+        self.unary.late.as_ref().map_or(self.deadline, |late| late.abandoned_at)
     }
 
     /// Returns the denial of a call with these `limits`, if a precheck gets one.
@@ -120,20 +123,22 @@ impl Charge<'_> {
         }
         let dispatcher = self.unary.dispatcher.as_ref()?;
         // Only the frame's session can tell a late grant from that of an earlier call, so it gets the whole deadline.
-        let always_waits = self.unary.abandoned_at.is_some();
-        let spec = CheckSpec { always_waits, ..to_spec(&call.limits, call.max_delay_us) };
+        let cancellation = self.unary.late.as_ref().map(|late| &late.cancellation);
+        let spec = CheckSpec { always_waits: cancellation.is_some(), ..to_spec(&call.limits, call.max_delay_us) };
         let mut deadline = self.deadline;
         if !spec.always_waits {
             // The endpoints may be reachable where the leader is not, so they keep half of a long deadline.
             deadline = deadline.min(Instant::now() + dispatcher.deadline.max(self.unary.deadline / 2));
         }
-        match dispatcher.try_request(spec, request.clone(), deadline).await? {
+        match dispatcher.try_request(spec, request.clone(), deadline, cancellation).await? {
             Ok(decision) => {
                 self.unary.replayed.store(false, Ordering::Relaxed);
                 return Some(decision);
             }
+            // The engine drops a canceled command that it has not sent.
+            Err(error) if error.kind() == ErrorKind::Closed && cancellation.is_some_and(|it| it.is_canceled()) => {}
             Err(error) if error.may_have_charged() => (request.retry, self.lost) = (true, Some(error.kind())),
-            Err(_) => {}
+            Err(error) => self.may_hold = request.attempt.is_some() && error.kind() == ErrorKind::Invalid,
         }
         None
     }
@@ -145,7 +150,7 @@ impl Charge<'_> {
     ) -> Result<(A, bool), Error> {
         let is_retry = self.unary.is_retry;
         let result = self.send_attempts(method).await;
-        if is_retry { result.map_err(Error::after_earlier_attempt) } else { result }
+        if is_retry || self.may_hold { result.map_err(Error::after_earlier_attempt) } else { result }
     }
 
     async fn send_attempts<A: Message + Default>(
@@ -153,6 +158,9 @@ impl Charge<'_> {
         method: impl Fn(Identity) -> Method,
     ) -> Result<(A, bool), Error> {
         let Charge { unary, ref mut identity, deadline, lost, .. } = *self;
+        // A call that may have been executed needs its answer, even if its caller has gone.
+        let uncancelable = (lost.is_some() && unary.late.is_some()).then(|| Unary { late: None, ..unary.clone() });
+        let unary = uncancelable.as_ref().unwrap_or(unary);
         let mut may_skip_denial = !unary.is_retry && unary.keeps_denials.is_none();
         loop {
             let is_generated = unary.request_id.is_none() && matches!(identity, Identity::Request(_));

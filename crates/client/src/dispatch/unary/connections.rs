@@ -12,12 +12,12 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::batch::{Batcher, Destination, request};
+use crate::caps;
 use crate::dispatch::background::BackgroundCount;
 use crate::error::Error;
 use crate::transport::grpc::MESSAGE_BYTES;
 use crate::transport::pool::Pool;
-use crate::transport::wire::WireError;
-use crate::{caps, task};
+use crate::transport::wire::{Wire, WireError};
 
 /// Answers unary calls within the process.
 pub(crate) trait FakeNodes: Send + Sync {
@@ -49,10 +49,12 @@ impl std::fmt::Debug for Fake {
 }
 
 pub(crate) struct Connections {
-    pub(super) pool: Pool,
+    pub(crate) pool: Pool,
     pub(super) batcher: Batcher,
     /// If set, it gets every call, and no connection is opened.
     pub(super) fake: Option<Arc<dyn FakeNodes>>,
+    /// If set, it gets the calls that it can carry.
+    pub(super) wire: Option<Arc<dyn Wire>>,
     /// Whether a response has shown that the cluster has request IDs.
     pub(super) has_request_ids: AtomicBool,
     /// The canceled corrections of calls without a client.
@@ -61,11 +63,12 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn new(pool: Pool, fake: Option<Arc<dyn FakeNodes>>) -> Arc<Connections> {
+    pub(crate) fn new(pool: Pool, fake: Option<Arc<dyn FakeNodes>>, wire: Option<Arc<dyn Wire>>) -> Arc<Connections> {
         Arc::new(Connections {
+            batcher: Batcher::new(pool.runtime.clone()),
             pool,
-            batcher: Batcher::default(),
             fake,
+            wire,
             has_request_ids: AtomicBool::new(false),
             background: BackgroundCount::default(),
             discovered_at: Mutex::default(),
@@ -84,7 +87,7 @@ impl Connections {
         let deadline = now + caps::LIMITS_TIMEOUT;
         let request = request(v1::WatchTopologyRequest::default(), to, deadline);
         let connections = Arc::clone(self);
-        task::spawn(timeout_at(deadline, async move {
+        self.pool.runtime.spawn(timeout_at(deadline, async move {
             let mut client = TopologyClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
             if let Ok(mut updates) = client.watch(request).await
                 && let Ok(Some(update)) = updates.get_mut().message().await

@@ -18,13 +18,13 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_core::Amounts;
 use quorate_proto::v1::{self, batched_call::Method};
-use tokio::time::Instant;
 
 pub(crate) use self::call::Caller;
 use self::charge::Identity;
 pub(crate) use self::connections::{Connections, Fake, FakeNodes};
 pub(super) use self::route::KnownHandles;
 use super::Dispatcher;
+use super::late_answer::Late;
 use crate::caps;
 use crate::error::{Error, ErrorKind};
 use crate::time::to_micros;
@@ -50,8 +50,11 @@ pub(crate) struct Unary {
     /// Whether the latest answer was replayed.
     pub(crate) replayed: Arc<AtomicBool>,
     pub(crate) generates_keys: bool,
-    /// The time at which the caller stops waiting, if the call then goes on so that a late grant can be refunded.
-    pub(super) abandoned_at: Option<Instant>,
+    /// The text of the generated request ID, if the caller has chosen it in order to give it up.
+    generated_id: Option<Arc<str>>,
+    attempt: Option<v1::Attempt>,
+    /// Set if the call goes on without its caller, so that a late grant can be refunded.
+    pub(super) late: Option<Late>,
     pub(crate) deadline: Duration,
 }
 
@@ -76,7 +79,9 @@ impl Unary {
             keeps_denials: None,
             replayed: Arc::default(),
             generates_keys: true,
-            abandoned_at: None,
+            generated_id: None,
+            attempt: None,
+            late: None,
             deadline: caps::LIMITS_TIMEOUT,
         }
     }
@@ -85,9 +90,10 @@ impl Unary {
         match id.origin {
             Origin::Caller => self.request_id = Some(Arc::clone(&id.text)),
             Origin::IdempotencyKey => self.idempotency_key = Some(Arc::clone(&id.text)),
-            Origin::Generated => {}
+            Origin::Generated => self.generated_id = id.attempt.map(|_| Arc::clone(&id.text)),
         }
-        Unary { request_ttl: id.ttl, is_retry: id.is_retry, keeps_denials: Some(id.keeps_denial), ..self }
+        let keeps_denials = Some(id.keeps_denial);
+        Unary { request_ttl: id.ttl, is_retry: id.is_retry, keeps_denials, attempt: id.attempt, ..self }
     }
 
     pub(crate) async fn check(&self, call: v1::LimitsCheckRequest) -> Result<Checked, Error> {
@@ -124,13 +130,8 @@ impl Unary {
 
     /// The box keeps this future out of checks, and out of other crates.
     #[inline(never)]
-    pub(crate) fn reserve(
-        &self,
-        limits: Vec<v1::CallerLimit>,
-        ttl: Option<Duration>,
-    ) -> BoxFuture<'_, Result<Reserved, Error>> {
+    pub(crate) fn reserve(&self, call: v1::ReserveRequest) -> BoxFuture<'_, Result<Reserved, Error>> {
         Box::pin(async move {
-            let call = v1::ReserveRequest { limits, ttl_us: ttl.map(micros), ..Default::default() };
             let method = |identity: Identity| {
                 let (request, idempotency_key) = identity.into_wire();
                 let call = v1::ReserveRequest { idempotency_key, ..call.clone() };
@@ -140,7 +141,7 @@ impl Unary {
                 }
             };
             let mut charge = self.charge()?;
-            if let Some(decision) = charge.try_precheck(&call.limits, None).await {
+            if let Some(decision) = charge.try_precheck(&call.limits, call.max_delay_us).await {
                 return Ok(Reserved { decision, handle: None });
             }
             let (response, replayed) = charge.send::<v1::ReserveResponse>(method).await?;
@@ -190,6 +191,7 @@ impl Unary {
         match charge {
             StoredCharge::Handle(handle) => self.refund_handle(&handle.text).await,
             StoredCharge::Check(check) => self.correct(Method::RefundCheck(check.clone())).await,
+            StoredCharge::Hold(give_up) => self.correct(Method::GiveUp(give_up.clone())).await,
             StoredCharge::Unrefundable => Err(Error::invalid(
                 "cannot refund this check, so it stays charged; give it a request ID, or use check_refundable",
             )),
@@ -292,6 +294,16 @@ pub(crate) fn to_wire(mut spec: CheckSpec<'_>) -> Result<v1::LimitsCheckRequest,
     })
 }
 
+/// Returns the reservation of the limits in `call`.
+pub(crate) fn to_reservation(call: v1::LimitsCheckRequest, ttl: Option<Duration>) -> v1::ReserveRequest {
+    v1::ReserveRequest {
+        limits: call.limits,
+        ttl_us: ttl.map(micros),
+        max_delay_us: call.max_delay_us,
+        ..Default::default()
+    }
+}
+
 /// Reverses [`to_wire`], for a call that is no peek.
 fn to_spec(limits: &[v1::CallerLimit], max_delay_us: Option<u64>) -> CheckSpec<'_> {
     let limits =
@@ -304,6 +316,6 @@ fn needs_requests(request: Option<&v1::RequestId>, limits: &[v1::CallerLimit]) -
     request.is_some() || limits.iter().any(|limit| limit.options().needs_version_5())
 }
 
-fn micros(duration: Duration) -> u64 {
+pub(super) fn micros(duration: Duration) -> u64 {
     to_micros(duration).0.unsigned_abs()
 }

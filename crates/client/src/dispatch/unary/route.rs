@@ -8,12 +8,14 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_core::NodeId;
-use quorate_proto::v1::{self, batched_call::Method};
+use quorate_proto::v1::{self, batched_call::Method, give_up_request::Call};
 use tokio::time::sleep;
+use tonic::metadata::AsciiMetadataValue;
 
 use crate::caps;
 use crate::dispatch::Dispatcher;
 use crate::queue::routes::Routes;
+use crate::transport::grpc::cluster_header;
 use crate::transport::pool::{Peer, Pool};
 
 type Keys = Arc<[String]>;
@@ -71,6 +73,14 @@ impl<'a> Route<'a> {
             Some(Method::Refund(call)) => (of_handle(&call.handle), true),
             Some(Method::Settle(call)) => (of_handle(&call.handle), true),
             Some(Method::RefundCheck(with_id)) => (with_id.call.as_ref().map(|call| keys_of(&call.limits)), true),
+            Some(Method::GiveUp(give_up)) => {
+                let limits = match &give_up.call {
+                    Some(Call::Check(with_id)) => with_id.call.as_ref().map(|call| &call.limits),
+                    Some(Call::Reserve(with_id)) => with_id.call.as_ref().map(|call| &call.limits),
+                    None => None,
+                };
+                (limits.map(|limits| keys_of(limits)), true)
+            }
             Some(Method::Adjust(call)) => (Some([call.key.clone()].into()), true),
             Some(Method::AdjustWithId(with_id)) => (with_id.call.as_ref().map(|call| [call.key.clone()].into()), true),
             Some(Method::Block(call)) => (Some([call.key.clone()].into()), true),
@@ -85,6 +95,11 @@ impl<'a> Route<'a> {
         let topology = &routes.topology;
         pool.discover(&topology.cluster_id, topology.epoch.0, topology.nodes.iter().map(|node| &node.address));
         pool.round(self.leader(routes))
+    }
+
+    /// Returns the header that names the client's cluster, once that is known. An endpoint may belong to another one.
+    pub(super) fn cluster(&self) -> Option<AsciiMetadataValue> {
+        cluster_header(&self.dispatcher.engine.routes.load().as_ref()?.topology.cluster_id)
     }
 
     /// Returns the address of the node that leads the first key's shard.

@@ -32,6 +32,7 @@ pub(super) fn classify(status: &Status) -> Classified {
         (Some(trailers::TABLE_FULL), _) => ErrorKind::TableFull,
         (Some(trailers::COST_ABOVE_MAX), _) => ErrorKind::CostAboveMax,
         (Some(trailers::UNSUPPORTED), _) => ErrorKind::Unsupported,
+        (Some(trailers::SUPERSEDED), _) => ErrorKind::Superseded,
         (_, Code::InvalidArgument | Code::OutOfRange) => ErrorKind::Invalid,
         (_, Code::NotFound) => ErrorKind::UnknownPolicy,
         (_, Code::Unauthenticated) => ErrorKind::Unauthenticated,

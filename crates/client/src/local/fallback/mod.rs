@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use self::limiter::LocalLimiter;
 use crate::backoff::Jitter;
 use crate::caps;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::local::denied_keys::DeniedKeys;
 use crate::queue::frame::KeyCommand;
 use crate::queue::routes::Routes;
@@ -34,7 +34,7 @@ use crate::telemetry::observe;
 use crate::time::ClusterTime;
 use crate::types::check_spec::{CheckSpec, Limit};
 use crate::types::decision::{DecidedBy, Decision};
-use crate::types::policies::Policies;
+use crate::types::policies::{LostPolicies, Policies};
 
 /// The outcome of a check if the cluster does not respond in time. Setting it on a call overrides the policies'
 /// `on_unavailable`.
@@ -89,13 +89,19 @@ pub(crate) type FallbackOverrides = HashMap<String, OnUnavailable>;
 #[derive(Debug)]
 pub(crate) struct Fallbacks {
     overrides: FallbackOverrides,
+    lost_policies_as_outage: bool,
     local: LocalLimiter,
     log: PolicyLogSamplers,
 }
 
 impl Fallbacks {
-    pub(crate) fn new(overrides: FallbackOverrides, mut jitter: Jitter) -> Self {
-        Fallbacks { overrides, local: LocalLimiter::new(&mut jitter), log: PolicyLogSamplers::default() }
+    pub(crate) fn new(overrides: FallbackOverrides, lost_policies_as_outage: bool, mut jitter: Jitter) -> Self {
+        Fallbacks {
+            overrides,
+            lost_policies_as_outage,
+            local: LocalLimiter::new(&mut jitter),
+            log: PolicyLogSamplers::default(),
+        }
     }
 
     /// Returns the keys that the `local` fallback denies whatever their share.
@@ -193,17 +199,54 @@ impl Fallbacks {
         options: FallbackOptions,
         error: Error,
     ) -> Result<Decision, Error> {
-        let overridden = |name: &str| self.overrides.get(name).map(|setting| Fallback::from(*setting));
+        self.fail_open_by_name(spec, options, error, |_| None)
+    }
+
+    /// Like [`decide`](Self::decide), for a check that has failed for an unknown policy. That is an outage only if the builder
+    /// says so, and if the cluster has lost each policy that it lacks.
+    pub(crate) fn decide_lost(
+        &self,
+        policies: &Policies,
+        lost: &LostPolicies,
+        spec: &CheckSpec<'_>,
+        options: FallbackOptions,
+        error: Error,
+    ) -> Result<Decision, Error> {
+        let has_none = policies.set.iter().next().is_none();
+        let mut unknown = spec.limits.iter().map(|limit| limit.policy).filter(|name| policies.find(name).is_none());
+        let is_lost = |name: &str| has_none || lost.get(name).is_some();
+        let first = match unknown.next() {
+            Some(first) if self.lost_policies_as_outage && is_lost(first) && unknown.all(is_lost) => first,
+            _ => return Err(error),
+        };
+        let text = format!("the cluster has lost the policy {first:?}; apply the policies, or restore a backup");
+        let outage = Error::new(ErrorKind::Unavailable, text).charged(error.may_have_charged()).caused_by(error);
+        let own_setting = |name: &str| match policies.named(name) {
+            Some(policy) if policy.mode == Mode::Enforce => Some(policy.on_unavailable),
+            Some(_) => Some(OnUnavailable::FailOpen),
+            None => lost.get(name),
+        };
+        self.fail_open_by_name(spec, options, outage, own_setting)
+    }
+
+    /// Allows a check whose policies cannot be resolved, if all its limits fail open. `own_setting` returns that of a policy.
+    fn fail_open_by_name(
+        &self,
+        spec: &CheckSpec<'_>,
+        options: FallbackOptions,
+        error: Error,
+        own_setting: impl Fn(&str) -> Option<OnUnavailable>,
+    ) -> Result<Decision, Error> {
+        let by_name = |name: &str| self.overrides.get(name).copied().or_else(|| own_setting(name)).map(Fallback::from);
         let setting =
-            |limit: &Limit<'_>| options.fallback.or_else(|| overridden(limit.policy)).unwrap_or(Fallback::FailClosed);
+            |limit: &Limit<'_>| options.fallback.or_else(|| by_name(limit.policy)).unwrap_or(Fallback::FailClosed);
         if !error.kind().is_unavailable() || spec.limits.iter().any(|limit| setting(limit) != Fallback::FailOpen) {
             return Err(error);
         }
         let (decided, now) = (fail_open_decision(PolicyVersion::default()), Instant::now());
         for limit in &spec.limits {
             // Keep metric labels bounded: an arbitrary name from a caller must not become one.
-            let name =
-                if self.overrides.contains_key(limit.policy) { limit.policy.into() } else { Arc::from("unknown") };
+            let name = if by_name(limit.policy).is_some() { limit.policy.into() } else { Arc::from("unknown") };
             observe::degraded(&name, decided.decided_by, error.kind());
             self.log_degraded(PolicyId(0), &name, decided.decided_by, &error, now);
         }

@@ -301,6 +301,15 @@ impl Nodes {
         self.publish();
     }
 
+    /// Sets the cluster version that the clients are told. The nodes still serve every call.
+    pub(crate) fn announce_version(&self, version: u32) {
+        let mut state = self.lock();
+        state.cluster_version = version;
+        state.epoch += 1;
+        drop(state);
+        self.publish();
+    }
+
     /// Closes every session of a shard without notifying the clients.
     pub fn expire_sessions(&self, shard: u32) {
         let mut state = self.lock();

@@ -52,6 +52,7 @@ pub(super) struct ClusterState {
     /// One counter per node. Incrementing it breaks every stream to that node.
     pub(super) cuts: BTreeMap<u64, watch::Sender<u64>>,
     pub(super) cluster_id: u8,
+    pub(super) cluster_version: u32,
     pub(super) epoch: u64,
     /// The number of nodes listed in the topology.
     pub(super) members: u64,
@@ -104,6 +105,7 @@ impl ClusterState {
             violations: Vec::new(),
             cuts: (1..=NODES).map(|node| (node, watch::channel(0).0)).collect(),
             cluster_id: 9,
+            cluster_version: quorate_core::ShardVersion::NEWEST.get(),
             epoch: 1,
             members: NODES,
             stale: BTreeMap::new(),
@@ -163,7 +165,7 @@ impl ClusterState {
             v1::Shard { id: id.0, first, last, replicas: (1..=NODES).collect(), leader, term, ..Default::default() }
         };
         v1::TopologyUpdate {
-            cluster_version: quorate_core::ShardVersion::NEWEST.get(),
+            cluster_version: self.cluster_version,
             cluster_id: vec![self.cluster_id; 16].into(),
             cluster_name: "fake".into(),
             epoch: self.epoch,

@@ -1,6 +1,6 @@
 //! The calls that charge: checks, reservations, adjustments and blocks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use quorate_core::{
     Answer, Check, CheckKind, Cost, Decision, DenialReason, Fingerprint, Limit, LimitAnswer, Micros, PolicyId, Receipt,
@@ -34,6 +34,8 @@ pub(super) struct Charged {
     pub(super) corrected: Option<(Correction, u32)>,
     /// Whether the first release of the permits found any.
     pub(super) released: Option<bool>,
+    /// The attempts that hold the grant, or `None` if it is pinned.
+    pub(super) holders: Option<HashSet<u64>>,
 }
 
 /// The decision of one shard.
@@ -55,7 +57,7 @@ pub(super) struct Decided<'a> {
 
 impl Charged {
     pub(super) fn new(limits: Vec<v1::CallerLimit>, ttl: Option<Micros>, parts: Vec<Part>) -> Charged {
-        Charged { limits, ttl, parts, corrected: None, released: None }
+        Charged { limits, ttl, parts, corrected: None, released: None, holders: None }
     }
 
     pub(super) fn is_granted(&self) -> bool {
@@ -112,15 +114,26 @@ impl ClusterState {
         self.identify(&call.idempotency_key, id, &call.limits[0].key, Method::Check(call.clone()))
     }
 
-    pub(super) fn reserve(&mut self, mut call: v1::ReserveRequest, id: Option<v1::RequestId>) -> Reply {
-        let listed = std::mem::take(&mut call.limits);
-        call.limits = self.normalize(&listed)?;
+    /// Like [`identify_check`](Self::identify_check), and also returns the reservation's time to live.
+    pub(super) fn identify_reservation(
+        &self,
+        call: &mut v1::ReserveRequest,
+        id: Option<v1::RequestId>,
+    ) -> Result<(Option<Identity>, Micros), Status> {
+        call.limits = self.normalize(&call.limits)?;
         let ttl = from_us(*call.ttl_us.get_or_insert(DEFAULT_RESERVATION_TTL_US));
         if !(Micros(1)..=caps::RESERVATION).contains(&ttl) {
             return Err(invalid(format!("the reservation's ttl is {ttl}; it must be from 1 microsecond to one hour")));
         }
-        let identity = self.identify(&call.idempotency_key, id, &call.limits[0].key, Method::Reserve(call.clone()))?;
-        let check = v1::LimitsCheckRequest { limits: call.limits, ..Default::default() };
+        let content = Method::Reserve(v1::ReserveRequest { max_delay_us: None, ..call.clone() });
+        Ok((self.identify(&call.idempotency_key, id, &call.limits[0].key, content)?, ttl))
+    }
+
+    pub(super) fn reserve(&mut self, mut call: v1::ReserveRequest, id: Option<v1::RequestId>) -> Reply {
+        let listed = call.limits.clone();
+        let (identity, ttl) = self.identify_reservation(&mut call, id)?;
+        let check =
+            v1::LimitsCheckRequest { limits: call.limits, max_delay_us: call.max_delay_us, ..Default::default() };
         let (index, replayed) = self.charge_once(identity, &check, CheckKind::Reserve(ttl))?;
         let decision = self.merge(&self.records.charges[index]);
         let handle = decision.allowed.then(|| self.issue(Kind::Reservation, index, listed));
@@ -184,8 +197,12 @@ impl ClusterState {
         call: &v1::LimitsCheckRequest,
         kind: CheckKind,
     ) -> Result<(usize, bool), Status> {
-        if let Some(Stored::Charge(index)) = self.recall(identity.as_ref())? {
-            return Ok((index, true));
+        if let Some(identity) = &identity {
+            let stored = self.recall(Some(identity))?;
+            self.admit_attempt(identity)?;
+            if let Some(Stored::Charge(index)) = stored {
+                return self.hold(identity, index).map(|()| (index, true));
+            }
         }
         let mut by_shard: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
         for (order, limit) in call.limits.iter().enumerate() {

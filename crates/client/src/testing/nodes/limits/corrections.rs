@@ -102,7 +102,8 @@ impl ClusterState {
     }
 
     pub(super) fn refund_check(&mut self, mut call: v1::LimitsCheckRequest, id: Option<v1::RequestId>) -> Reply {
-        let identity = self.identify_check(&mut call, id.map(|id| v1::RequestId { retry: true, ..id }))?;
+        let identity =
+            self.identify_check(&mut call, id.map(|id| v1::RequestId { retry: true, attempt: None, ..id }))?;
         // A check that has not arrived is decided and refunded now, so that a late attempt finds an answer.
         let (index, was_stored) = self.charge_once(identity, &call, CheckKind::Check)?;
         let reply = self.spend(index, Correction::Refund)?;
@@ -171,7 +172,7 @@ impl ClusterState {
     }
 
     /// Corrects the grant at `index` once. Fails if it has been corrected in another way.
-    fn spend(&mut self, index: usize, correction: Correction) -> Reply {
+    pub(super) fn spend(&mut self, index: usize, correction: Correction) -> Reply {
         let charged = self.records.charges[index].clone();
         let changed = match &charged.corrected {
             Some((first, changed)) if *first == correction => *changed,

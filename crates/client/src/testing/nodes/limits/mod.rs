@@ -1,10 +1,11 @@
 //! Serves the unary calls of the `Limits` and `Requests` services.
 //!
 //! A call runs under the cluster's lock, so it needs none of the claims and rounds with which real nodes agree.
-//! `records` keeps the answers for repeats, `charges` decides, and `corrections` serves handles.
+//! `records` keeps the answers for repeats, `holders` their attempts, `charges` decides, and `corrections` serves handles.
 
 mod charges;
 mod corrections;
+mod holders;
 mod records;
 
 use prost::Message;
@@ -32,6 +33,7 @@ impl ClusterState {
             Method::Block(call) => self.block(&call),
             Method::Refund(call) => self.refund(&call),
             Method::RefundCheck(it) => self.refund_check(it.call.unwrap_or_default(), it.request),
+            Method::GiveUp(call) => self.give_up(call),
             Method::Settle(call) => self.settle(&call),
             Method::Renew(call) => self.renew(&call),
             Method::Release(call) => self.release(&call),

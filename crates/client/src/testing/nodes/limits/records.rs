@@ -11,6 +11,7 @@ use tonic::Status;
 
 use super::charges::{Charged, Part};
 use super::corrections::Handle;
+use super::holders::Attempts;
 use super::{Reply, from_us, invalid, refused, to_us};
 use crate::testing::fake_shard::Commands;
 use crate::testing::nodes::state::{ClusterState, RING, TABLE};
@@ -22,21 +23,23 @@ pub(in crate::testing::nodes) struct Records {
     /// Every check and reservation. Records and handles refer to one by its index.
     pub(super) charges: Vec<Charged>,
     pub(super) handles: HashMap<String, Handle>,
+    pub(super) attempts: Attempts,
     /// Whether the request at a shard, session, sequence number and place was a repeat when it first arrived.
     framed: HashMap<(u32, u64, u64, u32), bool>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-enum Name {
+pub(super) enum Name {
     Key(String),
     Request { id: String, route: Vec<u8> },
 }
 
 /// A call that may be repeated.
 pub(in crate::testing::nodes) struct Identity {
-    name: Name,
+    pub(super) name: Name,
     content: Method,
-    until: Stamp,
+    pub(super) until: Stamp,
+    pub(super) attempt: Option<v1::Attempt>,
     /// Whether a denial on one shard is stored.
     keeps_denial: bool,
 }
@@ -56,7 +59,8 @@ impl Records {
     }
 
     /// Adds a decided check or reservation, and returns its index.
-    pub(super) fn add(&mut self, identity: Option<Identity>, charged: Charged) -> usize {
+    pub(super) fn add(&mut self, identity: Option<Identity>, mut charged: Charged) -> usize {
+        charged.holders = identity.as_ref().and_then(|it| it.attempt).map(|attempt| [attempt.number].into());
         let index = self.charges.len();
         if charged.is_granted() || charged.parts.len() > 1 || identity.as_ref().is_some_and(|it| it.keeps_denial) {
             self.store(identity, Stored::Charge(index));
@@ -75,6 +79,7 @@ impl ClusterState {
         first_key: &str,
         content: Method,
     ) -> Result<Option<Identity>, Status> {
+        let attempt = request.as_ref().and_then(|request| request.attempt);
         let (name, ttl_us, keeps_denial) = match request {
             None if key.is_empty() => return Ok(None),
             None => (Name::Key(key.to_owned()), None, true),
@@ -85,7 +90,7 @@ impl ClusterState {
             }
         };
         let until = self.clock.stamp().saturating_add(ttl_us.map_or(caps::IDEMPOTENCY_TTL, from_us));
-        Ok(Some(Identity { name, content, until, keeps_denial }))
+        Ok(Some(Identity { name, content, until, attempt, keeps_denial }))
     }
 
     /// Returns the stored answer to a call. Fails if its name was used for other content.
@@ -127,6 +132,7 @@ impl ClusterState {
                         && first_uses.values().all(|other| other.name != identity.name)
                 };
                 let identity = self.identify_framed(command, request.clone(), &texts).filter(is_unused);
+                let identity = identity.filter(|identity| self.admit_attempt(identity).is_ok());
                 self.records.framed.insert(position, identity.is_none());
                 first_uses.extend(identity.map(|identity| (*place, identity)));
             }
