@@ -21,8 +21,15 @@ impl Api {
     /// # Errors
     /// Fails if an endpoint is malformed, or if [`Options::trust`] has a client certificate.
     pub fn new(options: Options) -> Result<Api, SetupError> {
-        let Options { endpoints, trust, allow_plaintext_token, deadline, dialects } = options;
-        match api::Api::new(api::Options { endpoints, trust, allow_plaintext_token, deadline, dialects }) {
+        let Options { endpoints, trust, allow_plaintext_token, deadline, dialects, lost_policies_as_outage } = options;
+        match api::Api::new(api::Options {
+            endpoints,
+            trust,
+            allow_plaintext_token,
+            deadline,
+            dialects,
+            lost_policies_as_outage,
+        }) {
             Ok(api) => Ok(Api(api)),
             Err(api::SetupError::ClientCertificate) => Err(SetupError::ClientCertificate),
             Err(api::SetupError::Client(error)) => Err(SetupError::Client(error)),
@@ -54,13 +61,17 @@ pub struct Options {
     pub deadline: Duration,
     /// The formats of the rate limit headers.
     pub dialects: Vec<Dialect>,
+    /// Whether a cluster that has lost its policies counts as unavailable. See
+    /// [`ClientBuilder::lost_policies_as_outage`](quorate_client::ClientBuilder::lost_policies_as_outage).
+    pub lost_policies_as_outage: bool,
 }
 
 impl Options {
     /// Returns the default settings for the cluster at `endpoints`.
     pub fn new(endpoints: Vec<String>) -> Options {
-        let api::Options { endpoints, trust, allow_plaintext_token, deadline, dialects } = api::Options::new(endpoints);
-        Options { endpoints, trust, allow_plaintext_token, deadline, dialects }
+        let api::Options { endpoints, trust, allow_plaintext_token, deadline, dialects, lost_policies_as_outage } =
+            api::Options::new(endpoints);
+        Options { endpoints, trust, allow_plaintext_token, deadline, dialects, lost_policies_as_outage }
     }
 }
 

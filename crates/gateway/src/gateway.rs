@@ -49,6 +49,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let responder = Responder::new(dialects.clone()).with_policies(client.clone());
     let auth = ForwardAuth::new(settings.rules.as_deref(), client.clone(), responder).await?;
     let mut options = Options::new(vec![cluster.endpoints.clone()]);
+    options.lost_policies_as_outage = cluster.lost_policies_as_outage;
     (options.trust, options.allow_plaintext_token) = (trust, cluster.allow_plaintext_token);
     (options.deadline, options.dialects) = (cluster.deadline, dialects);
     let api = Api::new(options)?;

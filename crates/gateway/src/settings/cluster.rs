@@ -20,6 +20,9 @@ pub(crate) struct Cluster {
     #[arg(long, env = "QUORATE_GATEWAY_DEADLINE", value_name = "DURATION", default_value = "1s")]
     #[arg(value_parser = values::nonzero_duration)]
     pub(crate) deadline: Duration,
+    /// Treat a cluster that has lost its policies as unavailable, so that checks can fail open
+    #[arg(long, env = "QUORATE_GATEWAY_LOST_POLICIES_AS_OUTAGE", value_parser = values::boolean)]
+    pub(crate) lost_policies_as_outage: bool,
     /// Connect over TLS, trusting the CAs in this PEM file
     #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
@@ -80,7 +83,8 @@ impl Cluster {
             ));
         }
         let mut admin = Admin::new([&self.endpoints]).map_err(|why| Error::setting("QUORATE_ENDPOINTS", why))?;
-        let mut builder = Client::builder().endpoints([&self.endpoints]).deadline(self.deadline);
+        let builder = Client::builder().endpoints([&self.endpoints]).deadline(self.deadline);
+        let mut builder = builder.lost_policies_as_outage(self.lost_policies_as_outage);
         if let Some(tls) = tls {
             (builder, admin) = (builder.tls(tls.clone()), admin.tls(tls));
         }

@@ -6,6 +6,7 @@ use quorate_client::{Amounts, CheckSpec, Client, Decision, Error, Limit, limit};
 use quorate_core::caps::UNITS;
 use quorate_core::{Floor, LimitOptions, Micros};
 
+use super::attempt;
 use super::billing::BillingCall;
 use super::json::{Member, Members};
 use super::problem::Problem;
@@ -29,6 +30,7 @@ pub(super) enum Call {
     Decide(Check),
     Refund(String),
     RefundCheck(Box<(Check, RequestId)>),
+    GiveUp(Box<(Check, quorate_client::RequestId)>),
     Settle { handle: String, actual: Amounts },
     Adjust { policy: String, key: String, units: i64, window: Option<Duration> },
     Reset { policy: String, key: String },
@@ -144,6 +146,27 @@ pub(super) fn refund(body: &mut Members) -> Result<Call, Problem> {
     let request =
         RequestId::decode(&mut check)?.ok_or_else(|| Problem::malformed("the member `check.request_id` is missing"))?;
     Ok(Call::RefundCheck(Box::new((decode_check(&mut check, Kind::Check)?, request))))
+}
+
+pub(super) fn give_up(body: &mut Members) -> Result<Call, Problem> {
+    let attempt = body.required("attempt")?.parsed(attempt::numbered)?;
+    let (mut call, kind_of): (_, fn(&mut Members) -> _) = match (body.optional("check"), body.optional("reserve")) {
+        (Some(check), None) => (check.object()?, check_kind),
+        (None, Some(reservation)) => (reservation.object()?, reservation_kind),
+        _ => return Err(Problem::malformed("the give-up needs either `check` or `reserve`")),
+    };
+    let request = RequestId::decode(&mut call)?;
+    let request = request.ok_or_else(|| Problem::malformed("the call that is given up has no `request_id`"))?;
+    let kind = kind_of(&mut call)?;
+    Ok(Call::GiveUp(Box::new((decode_check(&mut call, kind)?, request.identity().on_behalf(Some(attempt))))))
+}
+
+pub(super) fn check_kind(body: &mut Members) -> Result<Kind, Problem> {
+    Ok(if body.flag("refundable")? { Kind::Refundable } else { Kind::Check })
+}
+
+pub(super) fn reservation_kind(body: &mut Members) -> Result<Kind, Problem> {
+    Ok(Kind::Reserve { ttl: body.millis("ttl_ms")? })
 }
 
 pub(super) fn decide(body: &mut Members, kind: Kind) -> Result<Call, Problem> {

@@ -43,6 +43,7 @@ impl Remote {
         let builder = Client::builder()
             .endpoints(&options.endpoints)
             .allow_plaintext_token(options.allow_plaintext_token)
+            .lost_policies_as_outage(options.lost_policies_as_outage)
             .deadline(options.deadline);
         let builder = options.trust.clone().into_iter().fold(builder, ClientBuilder::tls);
         let has_tls = options.trust.is_some() || options.endpoints.iter().any(|list| address::is_https(list));

@@ -6,8 +6,8 @@ use std::time::Duration;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, StatusCode};
 use quorate_client::layer::Responder;
-use quorate_client::limits::{Action, Handle, Limits};
-use quorate_client::{Decision, Error, ErrorKind, ResetOutcome};
+use quorate_client::limits::{Action, GivenUp, Handle, Limits};
+use quorate_client::{CheckSpec, Decision, Error, ErrorKind, ResetOutcome};
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::{OnceCell, Semaphore};
@@ -16,7 +16,6 @@ use tokio::time::timeout;
 use super::billing::BillingCall;
 use super::call::{Call, Check, Kind};
 use super::callers::{Caller, Callers};
-use super::caps;
 use super::cluster::Cluster;
 use super::options::Options;
 use super::problem::{Code, Problem};
@@ -24,6 +23,7 @@ use super::request::{Headers, RequestId, is_attempt_only};
 use super::response::{
     self, AdjustedView, DecisionView, HandleView, RenewedView, ResetView, Response, SettledView, StateView,
 };
+use super::{attempt, caps};
 use crate::metrics::Responses;
 
 /// Marks an answer that the cluster had stored for an earlier request with the same request ID or `Idempotency-Key`.
@@ -158,6 +158,14 @@ impl Executor {
                 let limits = limits().await?.with_id(&request.identity());
                 Ok(stored(&json!({ "changed": limits.refund_check(check.spec()).await? }), &limits))
             }
+            Call::GiveUp(give_up) => {
+                let (check, id) = *give_up;
+                let call = match check.kind {
+                    Kind::Reserve { ttl } => GivenUp::Reservation { ttl },
+                    kind => GivenUp::Check { refundable: kind == Kind::Refundable },
+                };
+                Ok(ok(&json!({ "changed": limits().await?.give_up(&id, check.spec(), call).await? })))
+            }
             Call::Settle { handle, actual } => {
                 let limits = limits().await?;
                 Ok(stored(&SettledView::new(limits.settle_with(&handle, &actual).await?), &limits))
@@ -259,12 +267,14 @@ impl Executor {
         };
         let result = match checked {
             Some(result) => result.map(|decision| (decision, None)),
-            None => Box::pin(unary(self.limits(headers, caller)?, check)).await,
+            None => Box::pin(unary(self.limits(headers, caller)?, check, headers)).await,
         };
         let responder = caller.map_or(&self.responder, |caller| &caller.responder);
         match result {
             Ok((decision, handle)) => {
-                Ok(mark_replay(decided(responder, check, &decision, handle.as_ref()), decision.replayed))
+                let mut response = decided(responder, check, &decision, handle.as_ref());
+                attempt::confirm(headers, caller, &mut response);
+                Ok(mark_replay(response, decision.replayed))
             }
             Err(error) if error.kind() == ErrorKind::CostAboveMax => {
                 let response = responder.failed(&check.policies().collect::<Vec<_>>(), &error);
@@ -291,13 +301,16 @@ impl Executor {
     }
 }
 
-async fn unary(limits: Limits, check: &Check) -> Result<(Decision, Option<Handle>), Error> {
+async fn unary(limits: Limits, check: &Check, headers: &Headers) -> Result<(Decision, Option<Handle>), Error> {
     let spec = check.spec();
     match check.kind {
         Kind::Check | Kind::Peek => limits.check(spec).await.map(|checked| (checked.decision, None)),
         Kind::Refundable => limits.check_refundable(spec).await.map(|checked| (checked.decision, checked.refund)),
         Kind::Permit => limits.permit(spec).await.map(|checked| (checked.decision, checked.permit)),
-        Kind::Reserve { ttl } => limits.reserve(spec, ttl).await.map(|reserved| (reserved.decision, reserved.handle)),
+        Kind::Reserve { ttl } => {
+            let spec = headers.max_delay.into_iter().fold(spec, CheckSpec::max_delay);
+            limits.reserve(spec, ttl).await.map(|reserved| (reserved.decision, reserved.handle))
+        }
     }
 }
 

@@ -127,3 +127,5 @@ pub(super) const RETRY: Field = optional(
     ),
 )
 .needs(&REQUEST_ID);
+pub(super) const ATTEMPT: Field =
+    required("attempt", Schema::parsed("^[0-9a-fA-F]{1,16}$").about("The value of the call's header Quorate-Attempt."));

@@ -11,6 +11,7 @@
 //!
 //! Invariant: a caller acts under its own token, or anonymously. This module never sees the gateway's credentials.
 
+mod attempt;
 mod batch;
 mod billing;
 mod call;

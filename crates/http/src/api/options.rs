@@ -16,6 +16,7 @@ pub struct Options {
     pub allow_plaintext_token: bool,
     pub deadline: Duration,
     pub dialects: Vec<Dialect>,
+    pub lost_policies_as_outage: bool,
 }
 
 impl Options {
@@ -27,6 +28,7 @@ impl Options {
             allow_plaintext_token: false,
             deadline: caps::CHECK_TIMEOUT,
             dialects: vec![Dialect::XRateLimit],
+            lost_policies_as_outage: false,
         }
     }
 }

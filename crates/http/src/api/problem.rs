@@ -29,6 +29,7 @@ pub(super) enum Code {
     HandleSpent,
     StaleRevision,
     NeedsForce,
+    Superseded,
     BodyTooLarge,
     UnsupportedMediaType,
     CostAboveMax,
@@ -52,7 +53,8 @@ impl Code {
             | Code::HandleExpired
             | Code::HandleSpent
             | Code::StaleRevision
-            | Code::NeedsForce => StatusCode::CONFLICT,
+            | Code::NeedsForce
+            | Code::Superseded => StatusCode::CONFLICT,
             Code::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Code::UnsupportedMediaType => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Code::CostAboveMax => StatusCode::TOO_MANY_REQUESTS,
@@ -74,6 +76,7 @@ impl Code {
             ErrorKind::HandleSpent => Code::HandleSpent,
             ErrorKind::StaleRevision => Code::StaleRevision,
             ErrorKind::NeedsForce => Code::NeedsForce,
+            ErrorKind::Superseded => Code::Superseded,
             ErrorKind::CostAboveMax => Code::CostAboveMax,
             ErrorKind::Unsupported => Code::Unsupported,
             ErrorKind::Overloaded | ErrorKind::Ceiling => Code::Overloaded,

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use quorate_client::limits::ForwardedAttempt;
 
-use super::caps;
 use super::json::{Member, Members};
 use super::problem::{Code, Problem};
+use super::{attempt, caps};
 use crate::header::{FORM_REFUSAL, is_form_of_web_page, single};
 
 const ATTEMPT_ONLY: HeaderName = HeaderName::from_static("quorate-attempt-only");
@@ -25,6 +26,10 @@ pub(super) struct Headers {
     pub(super) request_id: Option<RequestId>,
     /// The header `Quorate-Refund-If-Late`. It is no member of the body, which older gateways would refuse.
     pub(super) refunds_if_late: bool,
+    /// The headers `Quorate-Attempt` and `Quorate-Supersede`.
+    pub(super) attempt: Option<ForwardedAttempt>,
+    /// The header `Quorate-Max-Delay-Ms`, for a reservation.
+    pub(super) max_delay: Option<Duration>,
 }
 
 /// The members `request_id`, `request_ttl_ms` and `retry` of a body.
@@ -82,13 +87,15 @@ impl Headers {
         let token = value("authorization")?.map(bearer_token).transpose()?.map(Arc::from);
         let idempotency_key = value("idempotency-key")?.map(idempotency_key).transpose()?;
         let refunds_if_late = request.headers.get(REFUND_IF_LATE).is_some_and(|value| value == "true");
-        Ok(Headers { token, idempotency_key, request_id: None, refunds_if_late })
+        let attempt = attempt::from_headers(value("quorate-attempt")?, value("quorate-supersede")?)?;
+        let max_delay = value("quorate-max-delay-ms")?.map(max_delay).transpose()?;
+        Ok(Headers { token, idempotency_key, request_id: None, refunds_if_late, attempt, max_delay })
     }
 
     /// Returns the call's request ID or idempotency key.
     pub(super) fn identity(&self) -> Option<quorate_client::RequestId> {
         match &self.request_id {
-            Some(request) => Some(request.identity()),
+            Some(request) => Some(request.identity().on_behalf(self.attempt)),
             None => self.idempotency_key.as_ref().map(quorate_client::RequestId::idempotency_key),
         }
     }
@@ -110,6 +117,13 @@ pub(super) async fn read_body(body: Body) -> Result<Bytes, Problem> {
         Err(why) if why.is::<LengthLimitError>() => Err(too_large()),
         Err(why) => Err(Problem::malformed(format!("cannot read the body: {why}"))),
     }
+}
+
+fn max_delay(value: &HeaderValue) -> Result<Duration, Problem> {
+    let millis = value.to_str().ok().and_then(|text| text.trim().parse().ok());
+    millis.filter(|millis| *millis <= caps::DELAY_MS).map(Duration::from_millis).ok_or_else(|| {
+        Problem::malformed(format!("Quorate-Max-Delay-Ms must be an integer from 0 to {}", caps::DELAY_MS))
+    })
 }
 
 fn bearer_token(value: &HeaderValue) -> Result<&str, Problem> {

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::billing::routes::{credits, keys, overrides, plans, usage};
-use super::call::{Call, Kind, Route, decide, policy_and_key, refund, settle};
+use super::call::{Call, Kind, Route, check_kind, decide, give_up, policy_and_key, refund, reservation_kind, settle};
 use super::fields::*;
 use super::schema::{IdempotencyKey, Operation, Schema, Success, optional};
 
@@ -13,6 +13,7 @@ pub(super) static ROUTES: &[Route] = &[
     CHECK,
     PEEK,
     REFUND,
+    GIVE_UP,
     RESERVE,
     SETTLE,
     ADJUST,
@@ -60,10 +61,7 @@ const CHECK: Route = Route {
         success: Success::new("Decision", "The request is allowed."),
     },
     body: Schema::object("CheckRequest", limit_fields![LIMITS, MAX_DELAY, REFUNDABLE, REQUEST_ID, REQUEST_TTL, RETRY]),
-    decode: |body| {
-        let kind = if body.flag("refundable")? { Kind::Refundable } else { Kind::Check };
-        decide(body, kind)
-    },
+    decode: |body| check_kind(body).and_then(|kind| decide(body, kind)),
 };
 
 const PEEK: Route = Route {
@@ -103,6 +101,29 @@ const REFUND: Route = Route {
     decode: refund,
 };
 
+const GIVE_UP: Route = Route {
+    path: "/v1/give-up",
+    is_batched: true,
+    operation: Operation {
+        id: "giveUp",
+        summary: "Give up an attempt of a check or a reservation",
+        description: "The grant of the request ID is refunded if no other attempt has received it, and this attempt is \
+                      not charged if it arrives later. It is safe to repeat, and needs cluster version 7.",
+        example: r#"{"attempt": "5f1d3c9a7b2e4d60", "check": {"policy": "per-user", "key": "alice", "request_id": "order-17"}}"#,
+        idempotency_key: IdempotencyKey::Unused,
+        success: Success::new("Corrected", "The attempt is given up."),
+    },
+    body: Schema::object("GiveUpRequest", &[ATTEMPT, optional("check", CHECK.body), optional("reserve", RESERVE.body)])
+        .about("An attempt, and the body of the check or the reservation that it has sent.")
+        .with(
+            r#"{"minProperties": 2, "maxProperties": 2, "dependentSchemas": {
+                "check": {"properties": {"check": {"required": ["request_id"]}}},
+                "reserve": {"properties": {"reserve": {"required": ["request_id"]}}}
+            }}"#,
+        ),
+    decode: give_up,
+};
+
 const RESERVE: Route = Route {
     path: "/v1/reserve",
     is_batched: true,
@@ -119,10 +140,7 @@ const RESERVE: Route = Route {
         "ReserveRequest",
         limit_fields![FIXED, RESERVED_LIMITS, RESERVATION_TTL, REQUEST_ID, REQUEST_TTL, RETRY],
     ),
-    decode: |body| {
-        let ttl = body.millis("ttl_ms")?;
-        decide(body, Kind::Reserve { ttl })
-    },
+    decode: |body| reservation_kind(body).and_then(|kind| decide(body, kind)),
 };
 
 const SETTLE: Route = Route {

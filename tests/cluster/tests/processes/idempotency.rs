@@ -162,3 +162,29 @@ async fn batched_calls_keep_their_own_rights_errors_and_replays() {
     assert_eq!([kind(outside), kind(give_back), kind(read_only)], [ErrorKind::Forbidden; 3]);
     assert_eq!([remaining(&all, "alice").await, remaining(&all, "bob").await], [8, 7]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_with_an_id_use_the_clients_runtime_and_stay_with_its_cluster() {
+    let (mut own, other) = (Cluster::start(1), Cluster::start(1));
+    apply(&own.init(Some(1)).await, POLICIES).await;
+    let endpoints = [own.endpoints(), other.endpoints()].concat();
+    let client = Client::builder().endpoints(endpoints).deadline(TIMEOUT).connect().await.unwrap();
+
+    let clone = client.clone();
+    let first_call = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        assert!(runtime.block_on(clone.reserve("bucket", "alice").request_id("a").into_future()).unwrap().allowed());
+        runtime
+    };
+    let idle = tokio::task::spawn_blocking(first_call).await.unwrap();
+    let second = client.reserve("bucket", "alice").request_id("b").deadline(TIMEOUT / 6).await;
+    idle.shutdown_background();
+    assert_eq!(second.unwrap().decision().remaining, 8);
+
+    apply(&other.init(Some(1)).await, POLICIES).await;
+    own.kill(0);
+    let repeat = |timeout| client.reserve("bucket", "alice").request_id("b").deadline(timeout);
+    assert!(kind(repeat(Duration::from_secs(1)).await).is_unavailable());
+    own.restart(0);
+    assert!(repeat(TIMEOUT).await.unwrap().decision().replayed);
+}

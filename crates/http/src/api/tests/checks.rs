@@ -206,6 +206,53 @@ async fn late_grant_is_refunded_on_request() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn grant_is_refunded_once_all_its_attempts_are_given_up() {
+    for route in ["check", "reserve"] {
+        let (fake, api) = start();
+        assert_eq!(post(&api, "/v1/peek", &[], json!({ "policy": "api", "key": "alice" })).await.status, 200);
+        let body = json!({ "policy": "api", "key": "alice", "request_id": "order" });
+        let send = async |number| post(&api, &format!("/v1/{route}"), &[("quorate-attempt", number)], &body).await;
+        let give_up = async |number| post(&api, "/v1/give-up", &[], json!({ "attempt": number, route: body })).await;
+        assert_eq!(send("a1").await.status, 200);
+        assert_eq!(send("B2").await.headers["quorate-attempt"], "00000000000000b2");
+        for (number, changed, remaining) in [("a1", 0, 2), ("b2", 1, 3)] {
+            assert_eq!(give_up(number).await.body, json!({ "changed": changed }));
+            assert_eq!(fake.nodes.remaining("api", "alice"), Some(remaining));
+        }
+        assert_eq!(send("c3").await.outcome(), (409, "superseded"));
+        assert_eq!(post(&api, &format!("/v1/{route}"), &[], &body).await.body["ended"], "refunded");
+        for bad in ["", "+1", "xyz", "12345678901234567"] {
+            assert_eq!([send(bad).await.outcome(), give_up(bad).await.outcome()], [(400, "malformed"); 2], "{bad}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateway_gives_up_only_the_attempts_that_it_has_numbered() {
+    for (attempt, remaining) in [(None, 2), (Some(("quorate-attempt", "1")), 1)] {
+        let (fake, api) = start();
+        assert_eq!(check_as(&api, "good", "api").await.status, 200);
+        fake.nodes.hang();
+        let mut headers = vec![("authorization", "Bearer good"), ("quorate-refund-if-late", "true")];
+        headers.extend(attempt);
+        let body = json!({ "policy": "api", "key": "alice", "request_id": "order" });
+        assert_eq!(post(&api, "/v1/check", &headers, body).await.status, 503);
+        fake.nodes.release();
+        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+        assert_eq!(fake.nodes.remaining("api", "alice"), Some(remaining));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reservation_is_denied_if_its_slot_is_later_than_the_header_allows() {
+    let (_, api) = start();
+    let body = json!({ "policy": "paced", "key": "alice", "fixed": true });
+    for (max_delay, status) in [("0", 200), ("999", 429), ("1000", 200), ("soon", 400)] {
+        assert_eq!(post(&api, "/v1/reserve", &[("quorate-max-delay-ms", max_delay)], &body).await.status, status);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn decision_has_the_balance_and_the_reason() {
     let (fake, api) = start();
     fake.nodes.change_credits("wallet", CreditChange::add("acme", "order", 10)).unwrap();
