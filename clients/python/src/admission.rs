@@ -1,9 +1,14 @@
 //! The check of a web request, which stays charged only if the request reaches the application.
 //!
+//! With a request ID, its charge is a hold on a grant that repeats share. Refunding it gives up only that hold.
+//!
 //! Concurrency limits are taken first, as a permit of their own, because the repeats of a request ID must not share one.
 //! If another limit denies the request, dropping the permit releases them.
 
-use quorate_client::{AlgorithmDef, Charge, Check, Client, Decision, Error, Permit, PolicyDefs, RequestId};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use quorate_client::{AlgorithmDef, Charge, Check, Client, Decision, Error, Permit, PolicyDefs, RequestId, TakePermit};
 
 use crate::arguments::{LimitSpec, With as _};
 use crate::process::Process;
@@ -11,7 +16,6 @@ use crate::{decision, grants};
 
 /// Refunds its charge in the background if it is dropped.
 struct Unserved<'a> {
-    process: &'static Process,
     client: &'a Client,
     charge: Option<Charge>,
 }
@@ -19,8 +23,8 @@ struct Unserved<'a> {
 impl Drop for Unserved<'_> {
     fn drop(&mut self) {
         if let Some(charge) = self.charge.take() {
-            let client = self.client.clone();
-            self.process.spawn(async move { drop(client.refund(charge).await) });
+            // The client completes a refund that was polled once, and waits for it when it closes.
+            drop(self.client.refund(charge).into_future().now_or_never());
         }
     }
 }
@@ -46,22 +50,24 @@ pub(crate) async fn admit(
     client: &Client,
     limits: &[LimitSpec],
     id: Option<RequestId>,
+    timeout: Option<Duration>,
 ) -> Result<(decision::Decision, grants::Permit), Error> {
     loop {
         let policies = client.policy_defs();
         let (held, charged): (Vec<_>, Vec<_>) = limits.iter().partition(|one| takes_permit(&policies, one));
         let mut permit = None;
         if !held.is_empty() {
-            let taken = client.permit_all(held.iter().map(|one| one.borrowed())).await?;
+            let take = client.permit_all(held.iter().map(|one| one.borrowed()));
+            let taken = take.with(timeout, TakePermit::deadline).await?;
             if charged.is_empty() || !taken.allowed() {
                 return Ok(grants::Permit::new(process, taken));
             }
             permit = Some(taken);
         }
         let check = client.check_all(charged.iter().map(|one| one.borrowed())).refund_if_late();
-        let mut decided = check.with(id.clone().map(RequestId::charge_if_refunded), Check::request_id).await?;
-        // The charge of a replay may belong to another request, which was served.
-        let charge = if decided.replayed { None } else { decided.take_charge() };
+        let check = check.with(id.clone().map(RequestId::for_middleware), Check::request_id);
+        let mut decided = check.with(timeout, Check::deadline).await?;
+        let charge = decided.take_charge();
         if decided.allowed && decided.policy_version != policies.version() {
             // The client may have learned only during the check that a limit needs a permit.
             let latest = client.policy_defs();
@@ -72,7 +78,7 @@ pub(crate) async fn admit(
                 continue;
             }
         }
-        let mut unserved = Unserved { process, client, charge };
+        let mut unserved = Unserved { client, charge };
         if let Some(delay) = decided.delay.filter(|delay| !delay.is_zero()) {
             tokio::time::sleep(delay).await;
         }

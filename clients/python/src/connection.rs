@@ -36,6 +36,7 @@ pub(crate) struct Settings<'py> {
     timeout: Any<'py>,
     connect_timeout: Any<'py>,
     remember_denials: Any<'py>,
+    lost_policies_as_outage: bool,
     on_unavailable: HashMap<String, String>,
     tls_ca: Option<PathBuf>,
     tls_cert: Option<PathBuf>,
@@ -152,6 +153,7 @@ impl Connection {
         let mut builder = Client::builder()
             .deadline(timeout)
             .connect_timeout(connect_timeout)
+            .lost_policies_as_outage(settings.lost_policies_as_outage)
             .remember_denials(duration("remember_denials", &settings.remember_denials)?);
         for (policy, name) in settings.on_unavailable {
             let setting = match arguments::fallback(&name)? {
@@ -282,9 +284,20 @@ impl Connection {
         }))
     }
 
-    fn admit(&self, py: Python<'_>, limits: Vec<LimitSpec>, request_id: Option<String>) -> PyResult<Call> {
+    fn admit(
+        &self,
+        py: Python<'_>,
+        limits: Vec<LimitSpec>,
+        request_id: Option<String>,
+        timeout: Option<Any<'_>>,
+    ) -> PyResult<Call> {
         let id = request_id.map(RequestId::new);
-        Ok(call(self.start(py)?, async move |client, process| admission::admit(process, &client, &limits, id).await))
+        let timeout = optional_duration("the timeout", timeout)?;
+        let started = self.start(py)?;
+        if let (Some(timeout), Some(first)) = (timeout, limits.first()) {
+            started.register_timeout(py, &first.policy, timeout);
+        }
+        Ok(call(started, async move |client, process| admission::admit(process, &client, &limits, id, timeout).await))
     }
 
     fn settle(&self, py: Python<'_>, handle: Any<'_>, actual: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pyo3::prelude::*;
+use quorate_client::layer::RateLimitLayer;
 use quorate_client::{Client, Reservation};
 use tokio::time::Instant;
 
@@ -61,6 +62,8 @@ pub(crate) struct Started {
     connect_deadline: Instant,
     has_waited: AtomicBool,
     expects_corrections: AtomicBool,
+    /// The longest timeout that middleware has [registered](Self::register_timeout).
+    middleware_timeout: Mutex<Duration>,
 }
 
 impl Started {
@@ -69,7 +72,13 @@ impl Started {
         register(&CLIENTS, &closer);
         let now = Instant::now();
         let connect_deadline = now.checked_add(connect_timeout).unwrap_or(now);
-        Started { closer, connect_deadline, has_waited: false.into(), expects_corrections: false.into() }
+        Started {
+            closer,
+            connect_deadline,
+            has_waited: false.into(),
+            expects_corrections: false.into(),
+            middleware_timeout: Mutex::default(),
+        }
     }
 
     pub(crate) fn process(&self) -> &'static Process {
@@ -91,6 +100,17 @@ impl Started {
             }
         }
         client.clone()
+    }
+
+    /// Makes the circuit breakers judge by the timeout of middleware for `policy`, as they do by the deadline of a layer.
+    /// Otherwise a timeout above the client's marks a call that prefers to wait, and each request would wait it out.
+    pub(crate) fn register_timeout(&self, _: Python<'_>, policy: &str, timeout: Duration) {
+        let mut longest = lock(&self.middleware_timeout);
+        if timeout > *longest {
+            *longest = timeout;
+            let _runtime = self.process().enter();
+            drop(RateLimitLayer::new(self.client().clone(), policy).deadline(timeout));
+        }
     }
 
     /// Makes the program's exit wait for this client's background corrections, even if Python has dropped it.

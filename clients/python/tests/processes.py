@@ -4,9 +4,11 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -71,3 +73,52 @@ def dev_cluster(port: int, policies: str = "", *options: str) -> Iterator[Cluste
             if policies:
                 cluster.quorate("policy", "apply", "-f", "-", text=policies)
             yield cluster
+
+
+class Node:
+    """A cluster of one node with three shards, which a test can stall, kill and replace."""
+
+    def __init__(self, directory: Path, port: int) -> None:
+        self.endpoint, self._directory = f"127.0.0.1:{port}", directory
+
+    def start(self) -> None:
+        """Starts the node. If it has no data, it forms a new cluster without policies."""
+        flags = [f"--data-dir={self._directory}", f"--listen={self.endpoint}", f"--initial-members={self.endpoint}"]
+        self._process = subprocess.Popen([BINARIES / "quorated", *flags, "--initial-shards=3"], env={})
+
+    def apply(self, policies: str) -> None:
+        """Applies the policies as soon as the cluster has formed."""
+        command = [BINARIES / "quorate", "--endpoints", self.endpoint, "policy", "apply", "-f", "-"]
+        deadline = time.monotonic() + 60
+        while subprocess.run(command, env={}, input=policies, text=True, check=False).returncode:
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+    def wipe(self) -> None:
+        self.kill()
+        shutil.rmtree(self._directory)
+
+    @contextlib.contextmanager
+    def stalled(self) -> Iterator[None]:
+        self._process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self._process.pid, os.WSTOPPED)
+        try:
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
+
+
+@contextlib.contextmanager
+def single_node(port: int, policies: str) -> Iterator[Node]:
+    with tempfile.TemporaryDirectory() as directory:
+        node = Node(Path(directory) / "data", port)
+        node.start()
+        try:
+            node.apply(policies)
+            yield node
+        finally:
+            node.kill()

@@ -27,6 +27,7 @@ class BaseClient:
         timeout: Seconds = 0.05,
         connect_timeout: Seconds = 5,
         on_unavailable: Mapping[str, Fallback] | None = None,
+        lost_policies_as_outage: bool = False,
         remember_denials: Seconds = 1,
         tls_ca: File | None = None,
         tls_cert: File | None = None,
@@ -44,6 +45,8 @@ class BaseClient:
             timeout: How long a check waits for its decision before `on_unavailable` applies.
             connect_timeout: How much longer the first calls of a process wait for the first connection.
             on_unavailable: The outcome in an outage, by policy. It replaces the policies' own settings.
+            lost_policies_as_outage: Whether a policy that a replaced cluster had, or any policy while the cluster has
+                none, counts as an outage, so that `on_unavailable` applies. Other unknown policies stay errors.
             remember_denials: The longest time for which a denial is repeated from memory.
             tls_ca: A PEM file of the CAs to trust. The default is QUORATE_TLS_CA.
             tls_cert: A client certificate. The default is QUORATE_TLS_CERT.
@@ -64,6 +67,7 @@ class BaseClient:
                 "timeout": timeout,
                 "connect_timeout": connect_timeout,
                 "on_unavailable": dict(on_unavailable or {}),
+                "lost_policies_as_outage": bool(lost_policies_as_outage),
                 "remember_denials": remember_denials,
                 "tls_ca": tls_ca,
                 "tls_cert": tls_cert,

@@ -1,7 +1,9 @@
 """The part of the web integrations that no framework affects. It behaves like the Rust client's tower layer."""
 
 import inspect
+import math
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from datetime import timedelta
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, cast
 from uuid import UUID
 
@@ -12,7 +14,7 @@ from ._keys import REQUEST_ID_BYTES, bounded
 from ._log import Warnings
 from ._native import Decision, Permit, Responder
 from ._run import Steps
-from ._types import Key, Limit, spec_of
+from ._types import Key, Limit, Seconds, spec_of
 
 Request = TypeVar("Request")
 T = TypeVar("T")
@@ -90,6 +92,11 @@ def _bounded(key: Key) -> Key:
     return bounded(key) if isinstance(key, str) else key
 
 
+def _is_duration(value: object) -> bool:
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    return isinstance(seconds, int | float) and 0 <= seconds < math.inf
+
+
 def address_key(trusted_proxies: Sequence[str], origin: Callable[[Request], Origin]) -> Callable[[Request], str | None]:
     """Returns the default key function."""
     addresses = Addresses(_listed(trusted_proxies))
@@ -115,6 +122,7 @@ class Guard(Generic[Request]):
         also: Sequence[AsyncAlso[Request]],
         request_id: Callback[Request, Key | None] | None,
         refund_on: Container[int],
+        timeout: Seconds | None,
         skip: Callback[Request, bool] | None = None,
         falls_back_to_address: bool = False,
     ) -> None:
@@ -126,6 +134,9 @@ class Guard(Generic[Request]):
                 raise InvalidError(f"{name} must be a function of the request, not {function!r}")
         if isinstance(refund_on, str) or not isinstance(refund_on, Container):
             raise InvalidError(f"refund_on must hold statuses, as in [422, 500], not {refund_on!r}")
+        if timeout is not None and not _is_duration(timeout):
+            raise InvalidError(f"timeout must be a number of seconds or a timedelta, at least 0, not {timeout!r}")
+        self._timeout = timeout
         self._request_id, self._refund_on, self._skip = request_id, refund_on, skip
         self._client, self._policy, self._cost = client, policy, cost
         self._address = address_key(trusted_proxies, origin)
@@ -179,7 +190,8 @@ class Guard(Generic[Request]):
         policy = " and ".join(policies)
         try:
             request_id = yield from self._id(request)
-            decision, permit = yield self._client._connection.admit([spec_of(one) for one in limits], request_id)
+            specs = [spec_of(one) for one in limits]
+            decision, permit = yield self._client._connection.admit(specs, request_id, self._timeout)
         except Error as error:
             if error._failure is None:
                 raise
@@ -193,9 +205,11 @@ class Guard(Generic[Request]):
         return Admitted(decision, permit, self._responder)
 
     def conclude(self, admitted: Admitted, status: int) -> Steps[None]:
-        """Refunds the request if its status is not billed. Run it before responding, so that a retry is charged anew."""
-        # The charge of a replay belongs to the first request, which may have been served.
-        if status not in self._refund_on or admitted.decision.replayed:
+        """Refunds the request if its status is not billed. Run it before responding, so that a retry is charged anew.
+
+        The charge of a request ID stays if another request with that ID was served, or is still running.
+        """
+        if status not in self._refund_on:
             return
         try:
             yield self._client._connection.refund(admitted.decision, None)

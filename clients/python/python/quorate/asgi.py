@@ -17,7 +17,7 @@ from ._guard import (
     can_respond,
 )
 from ._run import finish_steps
-from ._types import Key
+from ._types import Key, Seconds
 
 __all__ = ["RateLimitMiddleware", "client_address"]
 
@@ -67,6 +67,8 @@ class RateLimitMiddleware:
         request_id: A function of the scope that returns the request's ID, or None. A repeat is not charged, and
             reaches the application with `decision.replayed`. The application must do its work once for each ID.
         refund_on: The statuses of responses whose charge is refunded. An exception counts as 500.
+        timeout: How long a request waits for its decision, until the circuit breaker opens. The default is the client's
+            timeout, but a request that has an ID and fails closed waits at least 5 seconds, whatever the breaker does.
         trusted_proxies: The networks whose X-Forwarded-For the default key believes, and "unix" for a Unix socket.
         headers: The kinds of rate limit headers: "x-ratelimit", "x-ratelimit-epoch", "draft6", or "draft8" to
             "draft10".
@@ -84,6 +86,7 @@ class RateLimitMiddleware:
         also: Sequence[AsyncAlso[Scope]] = (),
         request_id: Callback[Scope, Key | None] | None = None,
         refund_on: Container[int] = (),
+        timeout: Seconds | None = None,
         trusted_proxies: Sequence[str] = (),
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
@@ -99,6 +102,7 @@ class RateLimitMiddleware:
             also=also,
             request_id=request_id,
             refund_on=refund_on,
+            timeout=timeout,
             skip=skip,
         )
 

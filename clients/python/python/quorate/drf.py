@@ -14,7 +14,7 @@ from rest_framework.throttling import BaseThrottle
 from ._clients import Client
 from ._guard import DECISION, Admitted, Also, Guard, Origin, Rejected, combined, wsgi_origin
 from ._run import wait_for_steps
-from ._types import Key
+from ._types import Key, Seconds
 
 # The views read DEFAULT_THROTTLE_CLASSES when they are imported, which imports this module.
 if TYPE_CHECKING:
@@ -101,6 +101,7 @@ def throttle(
     also: "Sequence[Also[Request]]" = (),
     request_id: "Callable[[Request], Key | None] | None" = None,
     refund_on: Container[int] = (),
+    timeout: Seconds | None = None,
     trusted_proxies: Sequence[str] = (),
     headers: Sequence[str] = ("x-ratelimit",),
     require_key: bool = False,
@@ -124,6 +125,7 @@ def throttle(
         also=also,
         request_id=request_id,
         refund_on=refund_on,
+        timeout=timeout,
         skip=skip,
         falls_back_to_address=not require_key,
     )

@@ -13,7 +13,7 @@ from ._clients import AsyncClient, Client
 from ._guard import TRY_AGAIN_LATER, Admitted, AsyncAlso, Callback, Guard, Rejected, asgi_origin, can_respond, combined
 from ._native import Decision
 from ._run import finish_steps
-from ._types import Key
+from ._types import Key, Seconds
 
 __all__ = ["RateLimit"]
 
@@ -67,6 +67,7 @@ class RateLimit:
         also: Sequence[AsyncAlso[Request]] = (),
         request_id: Callback[Request, Key | None] | None = None,
         refund_on: Container[int] = (),
+        timeout: Seconds | None = None,
         trusted_proxies: Sequence[str] = (),
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
@@ -81,6 +82,7 @@ class RateLimit:
             also=also,
             request_id=request_id,
             refund_on=refund_on,
+            timeout=timeout,
             skip=skip,
         )
 

@@ -8,7 +8,7 @@ from ._clients import Client
 from ._guard import DECISION, Also, Guard, Headers, Rejected, address_key, wsgi_origin
 from ._native import Permit
 from ._run import wait_for_steps
-from ._types import Key
+from ._types import Key, Seconds
 
 __all__ = ["RateLimitMiddleware", "client_address"]
 
@@ -66,6 +66,7 @@ class RateLimitMiddleware:
         also: Sequence[Also[Environ]] = (),
         request_id: Callable[[Environ], Key | None] | None = None,
         refund_on: Container[int] = (),
+        timeout: Seconds | None = None,
         trusted_proxies: Sequence[str] = (),
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
@@ -81,6 +82,7 @@ class RateLimitMiddleware:
             also=also,
             request_id=request_id,
             refund_on=refund_on,
+            timeout=timeout,
             skip=skip,
         )
 
