@@ -499,7 +499,8 @@ export class Client {
   /**
    * Undoes a reservation, a refundable check, or a check with a `requestId`. It takes a handle, or the very decision that this
    * client has returned. Returns the number of limits that changed, which is 0 for a denial. The decision of middleware with a
-   * request ID is only given up: its grant is refunded unless another request with that ID holds it.
+   * request ID is only given up: its grant is refunded unless another request with that ID holds it. A replay whose response
+   * has already succeeded stands for the whole ID.
    */
   refund(grant: string | Decision, options?: CallOptions): Promise<number>;
   /** Takes a place under a concurrency limit. It lasts for the policy's `ttl` unless it is renewed. */

@@ -2,6 +2,7 @@
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
+const { watchReplay } = require("./charge.js");
 const { QuorateError } = require("./error.js");
 const { stackedHeaders } = require("./headers.js");
 const { addressKey, bounded } = require("./keys.js");
@@ -133,6 +134,7 @@ function admitter(factory, settings) {
       throw error;
     }
     const headers = stackedHeaders(decision, response);
+    if (decision.allowed && decision.replayed) watchReplay(decision, /** @type {object | undefined} */ (response));
     if (decision.allowed) return { allowed: true, headers, decision };
     return { ...rejected(decision.problem ?? PROBLEMS.outage(names), headers), decision };
   };

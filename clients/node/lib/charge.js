@@ -20,6 +20,24 @@
 const NO_GIVE_UPS = ["not_found", "unsupported", "protocol"];
 
 /**
+ * The replays that middleware has answered with success. It is too late to give them up, so a refund undoes their whole ID.
+ * @type {WeakSet<Api.Decision>}
+ */
+const servedReplays = new WeakSet();
+
+/**
+ * Adds `replay` to `servedReplays` once its response has succeeded, and the handler's listeners have run.
+ * @param {Api.Decision} replay
+ * @param {Partial<import("node:http").ServerResponse> | undefined} response
+ * @returns {void}
+ */
+function watchReplay(replay, response) {
+  response?.once?.("close", () => {
+    if (response.writableFinished && Number(response.statusCode) < 400) globalThis.setImmediate(() => servedReplays.add(replay));
+  });
+}
+
+/**
  * Returns the body of `/v1/refund` for a check, unless it has no request ID.
  * @param {Charge} charge
  * @returns {object | undefined}
@@ -56,4 +74,4 @@ function isInDoubt({ decidedBy, cause }) {
   return decidedBy === "local" || decidedBy === "fail_open" || Boolean(cause?.mayHaveCharged);
 }
 
-module.exports = { giveUpBody, isInDoubt, lacksGiveUps, refundBody };
+module.exports = { giveUpBody, isInDoubt, lacksGiveUps, refundBody, servedReplays, watchReplay };

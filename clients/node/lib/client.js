@@ -5,7 +5,7 @@
 /** @import { Answer, Call } from "./transport.js" */
 
 const { amountsBody, blockDuration, keyText, limitBody, lotId, overrideBody, reservedBody, single, unlessFalse } = require("./bodies.js");
-const { giveUpBody, lacksGiveUps, refundBody } = require("./charge.js");
+const { giveUpBody, lacksGiveUps, refundBody, servedReplays } = require("./charge.js");
 const { Decider } = require("./decider.js");
 const { QuorateError } = require("./error.js");
 const { Identity } = require("./identity.js");
@@ -107,7 +107,7 @@ class Client {
     only(options, CALL);
     if (grant.allowed === false) return 0;
     const charge = this.#decider.charges.get(grant);
-    if (charge?.isMiddleware) {
+    if (charge?.isMiddleware && !servedReplays.has(grant)) {
       const changed = await this.#giveUp(charge, options);
       if (changed !== undefined) return changed;
       // A refund would end the grant of the request that was served before.

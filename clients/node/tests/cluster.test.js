@@ -7,6 +7,7 @@ const { subscribe, unsubscribe } = require("node:diagnostics_channel");
 const { once } = require("node:events");
 const path = require("node:path");
 const { after, before, test } = require("node:test");
+const { setTimeout: sleep } = require("node:timers/promises");
 const express = require("express");
 const { Client, QuorateStore, expressMiddleware } = require("..");
 const { collect, serve, startCluster, until } = require("./cluster.js");
@@ -199,23 +200,37 @@ test("a repeat says how its grant has ended", async () => {
   await assert.rejects(client.refund(await client.check("fifty", "ended")), /no handle/);
 });
 
-test("the middleware charges several limits once for an ID, and anew after all its refunds", async (context) => {
+test("the middleware charges several limits once for an ID, and anew after a refund", async (context) => {
   const limits = [{ policy: "fifty", cost: 5 }, { policy: "two" }, { policy: () => undefined }];
   const app = express().use(expressMiddleware({ client, limits, key: () => "paid", requestId: (request) => request.query.id }));
-  const decisions = [];
-  app.get("/", (_, response) => {
-    decisions.push(response.locals.quorate);
-    response.json(response.locals.quorate);
-  });
-  const url = await serve(context, app);
+  let decision;
+  const url = await serve(context, app.get("/", (_, response) => response.json((decision = response.locals.quorate))));
   const get = async (id) => {
     const response = await fetch(`${url}/?id=${id}`);
     return [response.status, (await response.json()).replayed, (await client.peek("fifty", "paid", { cost: 0 })).used];
   };
   assert.deepEqual([await get("a"), await get("a")], [[200, undefined, 5], [200, true, 5]]);
-  assert.deepEqual([await client.refund(decisions[1]), await client.refund(decisions[0])], [0, 2]);
+  assert.equal(await client.refund(decision), 2);
   assert.deepEqual([await get("a"), await get("a")], [[200, undefined, 5], [200, true, 5]]);
   assert.deepEqual([await get("b".repeat(300)), await get("")], [[200, undefined, 10], [429, undefined, 10]]);
+});
+
+test("a handler that refunds a replay leaves the served request billed", async (context) => {
+  for (const [when, status] of [["now", 200], ["finish", 200], ["close", 200], ["later", 500]]) {
+    const middleware = expressMiddleware({ client, policy: "fifty", key: () => when, requestId: () => "order" });
+    const refunds = [];
+    const app = express().get("/", middleware, (_, response) => {
+      const { quorate } = response.locals;
+      if (quorate.replayed) {
+        const due = when === "later" ? sleep(100) : when === "now" || once(response, when);
+        refunds.push(Promise.resolve(due).then(() => client.refund(quorate)));
+      }
+      response.sendStatus(quorate.replayed ? status : 200);
+    });
+    const url = await serve(context, app);
+    assert.deepEqual([(await fetch(url)).status, (await fetch(url)).status], [200, status]);
+    assert.deepEqual([await Promise.all(refunds), (await client.peek("fifty", when, { cost: 0 })).used], [[0], 1], when);
+  }
 });
 
 test("a grant that its caller has missed is refunded", async (context) => {
