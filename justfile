@@ -46,6 +46,12 @@ dist *args:
 test-proxies *proxies: programs
     tests/proxies/run target/debug {{proxies}}
 
+# Compares bills with what a Rust, a Python and a Node instance served, through 20 stalls and 5 killed leaders.
+test-service *args:
+    cargo build --workspace --exclude quorate-peers --lib --bins --examples
+    test -d clients/node/node_modules || npm ci --prefix clients/node --include=dev --ignore-scripts
+    tests/scenarios/run "${CARGO_TARGET_DIR:-target}/debug" --service {{args}}
+
 # Tests rules by xDS, and traces, with real Envoy. Needs openssl.
 test-xds *args: programs
     python3 -m venv target/xds

@@ -10,28 +10,15 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
-from .cluster import HERE, HOST, Cluster
-from .drivers import CliDriver, Driver, FakeDriver, HttpDriver, ProcessDriver
-from .steps import Failure, Inconclusive, Run, applies, load
+from .cluster import Cluster
+from .drivers import CliDriver, Driver, FakeDriver, HttpDriver, start_libraries
+from .steps import Failure, Inconclusive, Run, applies, conditions_of, load
 
 ATTEMPTS = 3
 CONCURRENT_RUNS = 12
 SHORT_PAUSE = 0.3
 # Clients refund a grant that is up to 10 seconds late. The rest is their time to reconnect.
 LONGEST_OUTAGE = 8
-
-
-async def start_drivers(cluster: Cluster) -> dict[str, Driver]:
-    urls = [f"http://{HOST}:{port}" for port in (cluster.patient_gateway, cluster.default_gateway)]
-    commands: dict[str, list[str | Path]] = {
-        "rust": [cluster.binaries / "scenario-driver"],
-        "python": [sys.executable, "-B", HERE / "driver.py"],
-        "node": ["node", HERE / "driver.js", *urls],
-    }
-    drivers: dict[str, Driver] = {"http": HttpDriver(cluster), "cli": CliDriver(cluster)}
-    for name, command in commands.items():
-        drivers[name] = ProcessDriver(await cluster.spawn(name, *command, piped=True))
-    return drivers
 
 
 def plan(drivers: dict[str, Driver], only: str) -> list[Run]:
@@ -43,9 +30,8 @@ def plan(drivers: dict[str, Driver], only: str) -> list[Run]:
                 continue
             # The fake has no differences of its own.
             library = "rust" if client == "fake" else client
-            differences = {name for name, difference in file["difference"].items() if library in difference["in"]}
             for variant in "plain", "id":
-                if applies(scenario, conditions := differences | {variant}):
+                if applies(scenario, conditions := conditions_of(file["difference"], library, variant)):
                     runs.append(Run(scenario, f"{client}-{variant}-{number}", driver, conditions))
     if not runs:
         raise Failure(f"no scenario has {only!r} in its name")
@@ -84,7 +70,7 @@ async def inject_faults(cluster: Cluster, fake: FakeDriver, runs: list[Run]) -> 
     await for_each(runs, lambda run: run.play("resumed"))
     async with outage(cluster, lengths), fake.paused(), cluster.paused():
         await asyncio.sleep(SHORT_PAUSE)
-    leader = await cluster.leader()
+    leader = cluster.nodes[await cluster.leader()]
     async with outage(cluster, lengths):
         await fake.kill_leader()
         leader.kill()
@@ -96,7 +82,8 @@ async def inject_faults(cluster: Cluster, fake: FakeDriver, runs: list[Run]) -> 
 async def play(cluster: Cluster, only: str) -> None:
     await cluster.start()
     fake = FakeDriver(await cluster.spawn("fake", cluster.binaries / "scenario-driver", "--fake", piped=True))
-    runs = plan(await start_drivers(cluster) | {"fake": fake}, only)
+    drivers: dict[str, Driver] = {"http": HttpDriver(cluster), "cli": CliDriver(cluster), "fake": fake}
+    runs = plan(drivers | await start_libraries(cluster), only)
     await for_each(runs, lambda run: run.play("healthy"))
     services = [run for run in runs if "traffic" in run.scenario]
     stop = asyncio.Event()
@@ -113,7 +100,7 @@ async def play(cluster: Cluster, only: str) -> None:
             raise Inconclusive(f"after an outage of {max(outages)} seconds, {failure}") from None
         raise
     for run in services:
-        print(f"{run}: {run.served} served and recorded, {run.refused} refused")
+        print(f"{run}: {len(run.served)} served and recorded, {run.refused} refused")
     print(f"{len(runs)} runs passed, with outages of {outages} seconds")
 
 

@@ -1,4 +1,4 @@
-"""Three nodes with one shard, two gateways, and the faults that all scenarios share."""
+"""Three nodes, two gateways, and their faults."""
 
 import asyncio
 import contextlib
@@ -56,7 +56,7 @@ class Cluster:
         self, name: str, *command: str | Path, piped: bool = False, variables: dict[str, str] | None = None
     ) -> Process:
         """Starts a process that ends with the cluster."""
-        with (self.directory / f"{name}.log").open("w") as log:
+        with (self.directory / f"{name}.log").open("a") as log:
             process = await asyncio.create_subprocess_exec(
                 *command,
                 stdin=PIPE,
@@ -67,11 +67,15 @@ class Cluster:
         self.processes.append(process)
         return process
 
-    async def start(self) -> None:
-        for number, address in enumerate(self.addresses):
-            flags = [f"--data-dir={self.directory}/{number}", f"--listen={address}"]
-            self.nodes[address] = await self.spawn(f"node-{number}", self.binaries / "quorated", *flags)
-        await self.operate("cluster", "init", f"--nodes={','.join(self.addresses)}", "--shards=1")
+    async def start_node(self, address: str) -> None:
+        number = self.addresses.index(address)
+        flags = [f"--data-dir={self.directory}/{number}", f"--listen={address}"]
+        self.nodes[address] = await self.spawn(f"node-{number}", self.binaries / "quorated", *flags)
+
+    async def start(self, shards: int = 1) -> None:
+        for address in self.addresses:
+            await self.start_node(address)
+        await self.operate("cluster", "init", f"--nodes={','.join(self.addresses)}", f"--shards={shards}")
         await self.operate("policy", "apply", "-f", str(HERE / "policies.toml"))
         for port in self.default_gateway, self.patient_gateway:
             variables = {"QUORATE_GATEWAY_DEADLINE": f"{TIMEOUT}s"} if port == self.patient_gateway else {}
@@ -104,9 +108,9 @@ class Cluster:
                 return
         raise TimeoutError(f"quorate {' '.join(arguments)}: {output}")
 
-    async def await_service(self) -> None:
-        """Waits until the shard commits a call through each gateway."""
-        probe = {"policy": "requests", "key": "probe"}
+    async def await_service(self, key: str = "probe") -> None:
+        """Waits until the key's shard commits a call through each gateway."""
+        probe = {"policy": "requests", "key": key}
         async for _ in attempts():
             with contextlib.suppress(ConnectionError):
                 answers = [await post(port, "check", probe) for port in (self.default_gateway, self.patient_gateway)]
@@ -119,28 +123,31 @@ class Cluster:
         answer = await post(self.patient_gateway, "usage/get", {"policy": policy, "key": key})
         return sum(window["used"] for window in answer["usage"]) if "usage" in answer else None
 
-    async def leader(self) -> Process:
+    async def leader(self, shard: int = 0) -> str:
+        """Returns the address of a shard's leader."""
         async for _ in attempts():
             code, output = await self.cli("cluster", "status")
             # After a pause, the status may well report a problem.
             if code in (0, 9):
                 status = json.loads(output)
                 for node in status["nodes"]:
-                    if node["id"] == status["shards"][0].get("leader"):
-                        return self.nodes[node["address"]]
+                    if node["id"] == status["shards"][shard].get("leader"):
+                        return str(node["address"])
         raise TimeoutError("the shard has no leader")
 
     @contextlib.asynccontextmanager
-    async def paused(self) -> AsyncIterator[None]:
-        for node in self.nodes.values():
+    async def paused(self, *addresses: str) -> AsyncIterator[None]:
+        """Stops the given nodes, or all."""
+        nodes = [self.nodes[address] for address in addresses or self.addresses]
+        for node in nodes:
             node.send_signal(signal.SIGSTOP)
-        for node in self.nodes.values():
+        for node in nodes:
             # A signal takes effect only when the process is next scheduled.
             await asyncio.to_thread(os.waitid, os.P_PID, node.pid, os.WSTOPPED)
         try:
             yield
         finally:
-            for node in self.nodes.values():
+            for node in nodes:
                 node.send_signal(signal.SIGCONT)
 
     def print_logs(self) -> None:

@@ -2,6 +2,7 @@
 "use strict";
 
 const { createInterface } = require("node:readline");
+const { setTimeout: sleep } = require("node:timers/promises");
 const express = require("express");
 const { Client, QuorateError, expressMiddleware } = require("../../clients/node");
 
@@ -12,10 +13,7 @@ const defaultClient = new Client(defaultUrl);
 const grants = new Map();
 
 const app = express();
-for (const [name, one] of Object.entries({ patient: client, default: defaultClient })) {
-  const limit = expressMiddleware({ client: one, policy: ({ params }) => params.policy, key: ({ params }) => params.key });
-  app.get(`/${name}/:policy/:key`, limit, (request, response) => response.end());
-}
+app.get("/", limit, handle);
 const server = app.listen(0, "127.0.0.1", () => {
   createInterface({ input: process.stdin })
     .on("line", (line) => respond(JSON.parse(line)))
@@ -23,6 +21,30 @@ const server = app.listen(0, "127.0.0.1", () => {
 });
 // Closing an idle connection could race with its next request.
 server.keepAliveTimeout = 0;
+
+function clientOf(call) {
+  return call.defaults ? defaultClient : client;
+}
+
+/** Runs the middleware that the request's call describes. */
+function limit(request, response, next) {
+  const call = JSON.parse(request.query.call);
+  const limits = [call, ...(call.also ?? [])].map(({ policy, key }) => ({ policy, key: () => key }));
+  expressMiddleware({ client: clientOf(call), limits, requestId: () => call.id })(request, response, next);
+}
+
+async function handle(request, response) {
+  const call = JSON.parse(request.query.call);
+  const report = (isServed) => console.log(JSON.stringify({ tag: call.tag, handler_serves: isServed }));
+  report(true);
+  if (call.work_ms) await sleep(call.work_ms);
+  if (call.fails) {
+    report(false);
+    response.status(502);
+    await clientOf(call).refund(response.locals.quorate).catch(console.error);
+  }
+  response.end();
+}
 
 function keep(key, decision) {
   const { allowed, degraded, used, replayed, ended, retryAfterMs, limits } = decision;
@@ -37,7 +59,7 @@ async function make(call, signal) {
   const charged = { ...keyed, cost: units };
   switch (call.do) {
     case "check":
-      return keep(key, await (call.defaults ? defaultClient : client).check(policy, key, { ...charged, refundable }));
+      return keep(key, await clientOf(call).check(policy, key, { ...charged, refundable }));
     case "acquire":
       return keep(key, await client.acquire(policy, key, { ...charged, waitMs }));
     case "reserve":
@@ -49,9 +71,9 @@ async function make(call, signal) {
     case "refund":
       return { changed: await client.refund(grants.get(key), options) };
     case "serve": {
-      const path = `${call.defaults ? "default" : "patient"}/${policy}/${key}`;
-      const response = await fetch(`http://127.0.0.1:${server.address().port}/${path}`);
-      return { status: response.status, detail: await response.text() };
+      const query = `call=${encodeURIComponent(JSON.stringify(call))}`;
+      const response = await fetch(`http://127.0.0.1:${server.address().port}/?${query}`, { signal });
+      return { status: response.status, retry_after: response.headers.get("retry-after"), detail: await response.text() };
     }
     default:
       throw new Error(`unknown call ${call.do}`);

@@ -2,13 +2,23 @@
 
 import asyncio
 import json
+import os
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import quorate
-from quorate.wsgi import Environ, RateLimitMiddleware, StartResponse
+from quorate import asgi, wsgi
 
 Json = dict[str, Any]
+
+# The timeout of middleware that does not use the defaults.
+PATIENT_TIMEOUT = 1.5
+# The status of a handler that fails.
+FAILED = 502
+# Enough that no call waits for a thread during an outage.
+THREADS = 256
 
 
 def describe(decision: quorate.Decision) -> Json:
@@ -17,15 +27,72 @@ def describe(decision: quorate.Decision) -> Json:
     return answer | {"can_retry": decision.retry_after is not None, "stays_charged": stays_charged}
 
 
-def application(environ: Environ, start_response: StartResponse) -> list[bytes]:
-    start_response("200 OK", [])
-    return []
+def report(call: Json, *, is_served: bool) -> None:
+    emit({"tag": call["tag"], "handler_serves": is_served})
+
+
+def emit(line: Json) -> None:
+    # One write keeps the lines of different threads apart.
+    os.write(sys.stdout.fileno(), f"{json.dumps(line)}\n".encode())
+
+
+def settings(call: Json) -> Json:
+    """Returns the arguments of the middleware for one request."""
+    return {
+        "policy": call["policy"],
+        "key": lambda _: call["key"],
+        "also": [quorate.Limit(limit["policy"], limit["key"]) for limit in call.get("also", [])],
+        "request_id": lambda _: call.get("id"),
+        "refund_on": [FAILED],
+        "timeout": None if call.get("defaults") else PATIENT_TIMEOUT,
+    }
+
+
+def conclude(call: Json) -> int:
+    """Returns the status of a handler that has done its work."""
+    if not call.get("fails"):
+        return 200
+    report(call, is_served=False)
+    return FAILED
+
+
+def serve_wsgi(client: quorate.Client, call: Json) -> Json:
+    answer: Json = {}
+
+    def handle(_: wsgi.Environ, start_response: wsgi.StartResponse) -> list[bytes]:
+        report(call, is_served=True)
+        time.sleep(call.get("work_ms", 0) / 1000)
+        start_response(f"{conclude(call)} Handled", [])
+        return []
+
+    def start_response(status: str, headers: list[tuple[str, str]]) -> None:
+        answer.update(status=int(status[:3]), retry_after=dict(headers).get("retry-after"))
+
+    list(wsgi.RateLimitMiddleware(handle, client, **settings(call))({"REQUEST_METHOD": "GET"}, start_response))
+    return answer
+
+
+async def serve_asgi(client: quorate.Client, call: Json) -> Json:
+    answer: Json = {}
+
+    async def handle(_: asgi.Scope, __: asgi.Receive, send: asgi.Send) -> None:
+        report(call, is_served=True)
+        await asyncio.sleep(call.get("work_ms", 0) / 1000)
+        await send({"type": "http.response.start", "status": conclude(call)})
+
+    async def send(message: asgi.Message) -> None:
+        if message["type"] == "http.response.start":
+            retry_after = dict(message["headers"]).get(b"retry-after")
+            answer.update(status=message["status"], retry_after=retry_after and retry_after.decode())
+
+    await asgi.RateLimitMiddleware(handle, client, **settings(call))({"type": "http"}, asyncio.Future, send)
+    return answer
 
 
 class Driver:
     def __init__(self) -> None:
         self.client = quorate.AsyncClient()
-        self.patient_client = quorate.Client(timeout=1.5)
+        self.patient_client = quorate.Client(timeout=PATIENT_TIMEOUT)
         self.default_client = quorate.Client()
         # The latest grant of each key.
         self.checks: dict[str, quorate.Decision] = {}
@@ -44,7 +111,7 @@ class Driver:
         except quorate.Error as error:
             kind = "unavailable" if isinstance(error, quorate.UnavailableError) else error.kind
             answer = {"error": kind, "may_have_charged": error.may_have_charged, "detail": str(error)}
-        print(json.dumps(answer | {"tag": call["tag"]}), flush=True)
+        emit(answer | {"tag": call["tag"]})
 
     async def make(self, call: Json) -> Json:
         def seconds(*names: str) -> Json:
@@ -77,19 +144,16 @@ class Driver:
                 return {"changed": await self.client.refund(self.checks[key], **timeout)}
             case "serve":
                 client = self.default_client if call.get("defaults") else self.patient_client
-                return {"status": await asyncio.to_thread(self.serve, client, policy, key)}
+                # A thread cannot be canceled.
+                if "cancel_ms" in call:
+                    return await serve_asgi(client, call)
+                return await asyncio.to_thread(serve_wsgi, client, call)
         raise ValueError(f"unknown call {call}")
-
-    def serve(self, client: quorate.Client, policy: str, key: str) -> int:
-        """Sends one request through the middleware, and returns its status."""
-        statuses: list[str] = []
-        middleware = RateLimitMiddleware(application, client, policy, key=lambda _: key)
-        list(middleware({"REQUEST_METHOD": "GET"}, lambda status, *_: statuses.append(status)))
-        return int(statuses[0][:3])
 
 
 async def main() -> None:
     driver = Driver()
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(THREADS))
     lines = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     async with asyncio.TaskGroup() as calls:

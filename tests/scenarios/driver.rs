@@ -8,8 +8,8 @@ use std::io::Write as _;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_client::identity::FromExtension;
-use quorate_client::layer::RateLimitLayer;
+use quorate_client::identity::Parts;
+use quorate_client::layer::{Decided, RateLimitLayer};
 use quorate_client::testing::FakeCluster;
 use quorate_client::{Charge, Client, ClientBuilder, Decision, Error, RequestId, Reservation};
 use quorate_core::Amounts;
@@ -17,6 +17,8 @@ use serde_json::{Value, json};
 use tower::{Layer as _, ServiceExt as _};
 
 const FAKE_ELECTION_TIME: Duration = Duration::from_millis(300);
+/// The deadline of middleware that does not use the defaults.
+const PATIENT_DEADLINE: Duration = Duration::from_millis(1500);
 
 enum Grant {
     Check(Decision),
@@ -110,7 +112,8 @@ impl Driver {
             }
             "settle" => self.correct(key, Some(Amounts::named([(policy, units)])), timeout).await?,
             "refund" => self.correct(key, None, timeout).await?,
-            "serve" => json!({ "status": serve(client, policy, key).await }),
+            "serve" => serve(client, layer(client, call), call).await,
+            "locate" => json!({ "shard": client.shard_of(key).map(|shard| shard.to_string()) }),
             _ => panic!("unknown call {call}"),
         })
     }
@@ -173,16 +176,53 @@ async fn control(fake: &FakeCluster, action: &str, call: &Value) -> Result<Value
     Ok(json!({}))
 }
 
-/// Sends one request through the layer, and returns its status.
-async fn serve(client: &Client, policy: &str, key: &str) -> u16 {
-    let customer = FromExtension::new(|key: &String| Some(key.clone()));
-    let layer = RateLimitLayer::new(client.clone(), policy).key(customer);
-    let handler =
-        |_: http::Request<String>| std::future::ready(Ok::<_, Infallible>(http::Response::new(String::new())));
-    let mut request = http::Request::new(String::new());
-    request.extensions_mut().insert(key.to_owned());
-    let Ok(response) = layer.layer(tower::service_fn(handler)).oneshot(request).await;
-    response.status().as_u16()
+/// Returns the middleware for one request.
+fn layer(client: &Client, call: &Value) -> RateLimitLayer {
+    let text = |value: &Value| value.as_str().map(str::to_owned);
+    let constant = |value: Option<String>| move |_: &Parts| value.clone();
+    let policy = |limit: &Value| text(&limit["policy"]).expect("every limit has a policy");
+    let mut layer = RateLimitLayer::new(client.clone(), policy(call)).key(constant(text(&call["key"])));
+    for limit in call["also"].as_array().into_iter().flatten() {
+        layer = layer.also(policy(limit), constant(text(&limit["key"])));
+    }
+    let layer = with(layer, text(&call["id"]), |it, id| it.request_id(constant(Some(id))));
+    if call["defaults"] == true { layer } else { layer.deadline(PATIENT_DEADLINE) }
+}
+
+/// Sends one request through `layer` to the handler.
+async fn serve(client: &Client, layer: RateLimitLayer, call: &Value) -> Value {
+    let (client, call) = (client.clone(), call.clone());
+    let handler = tower::service_fn(move |request| handle(client.clone(), call.clone(), request));
+    let Ok(response) = layer.layer(handler).oneshot(http::Request::new(String::new())).await;
+    let retry_after = response.headers().get("retry-after").and_then(|value| value.to_str().ok());
+    json!({ "status": response.status().as_u16(), "retry_after": retry_after })
+}
+
+async fn handle(
+    client: Client,
+    call: Value,
+    request: http::Request<String>,
+) -> Result<http::Response<String>, Infallible> {
+    let report = |is_served: bool| drop(print(&json!({ "tag": call["tag"], "handler_serves": is_served })));
+    let mut response = http::Response::new(String::new());
+    report(true);
+    if let Some(ms) = call["work_ms"].as_u64() {
+        tokio::time::sleep(Duration::from_millis(ms)).await;
+    }
+    if call["fails"] == true {
+        report(false);
+        *response.status_mut() = http::StatusCode::BAD_GATEWAY;
+        let charge = request.extensions().get::<Decided>().and_then(Decided::take_charge);
+        if let Some(charge) = charge {
+            // A refund that is lost shows in the totals.
+            drop(client.refund(charge).await);
+        }
+    }
+    Ok(response)
+}
+
+fn print(line: &Value) -> std::io::Result<()> {
+    writeln!(std::io::stdout(), "{line}")
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -195,7 +235,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         None => runtime.block_on(builder.endpoints(endpoints.split(',')).connect()),
     };
     let builder = Client::builder().connect_timeout(Duration::from_secs(60));
-    let client = connect(builder.clone().deadline(Duration::from_millis(1500)))?;
+    let client = connect(builder.clone().deadline(PATIENT_DEADLINE))?;
     let default_client = connect(builder)?;
     let driver = Arc::new(Driver { client, default_client, fake, grants: Mutex::default() });
     for line in std::io::stdin().lines() {
@@ -204,7 +244,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         runtime.spawn(async move {
             let mut answer = driver.answer(&call).await;
             answer["tag"] = call["tag"].clone();
-            writeln!(std::io::stdout(), "{answer}")
+            print(&answer)
         });
     }
     Ok(())

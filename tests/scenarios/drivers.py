@@ -2,15 +2,21 @@
 
 A call is a step of `scenarios.toml` with its `policy`, `key` and defaults. A driver process reads one call per line as
 JSON, runs them concurrently, and prints each answer as a line with the call's `tag`.
+
+"serve" sends a request through middleware, which `also` may give further limits. Its handler takes `work_ms`, and if it
+`fails`, refunds the request and answers 502. Since a canceled call has no answer, the handler prints lines of its own:
+`handler_serves` is true when it starts, and false before it refunds.
 """
 
 import asyncio
 import contextlib
 import itertools
 import json
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
 
-from .cluster import Cluster, Json, attempts, post
+from .cluster import HERE, HOST, Cluster, Json, attempts, post
 
 Driver = Callable[[Json], Awaitable[Json]]
 
@@ -20,6 +26,7 @@ class ProcessDriver:
         self.process = process
         self.tags = itertools.count()
         self.answers: dict[int, asyncio.Future[Json]] = {}
+        self.calls: dict[int, Json] = {}
         self.reader = asyncio.create_task(self.read())
 
     async def read(self) -> Json:
@@ -27,12 +34,18 @@ class ProcessDriver:
         assert self.process.stdout
         async for line in self.process.stdout:
             answer = json.loads(line)
-            self.answers.pop(answer.pop("tag")).set_result(answer)
+            tag = answer.pop("tag")
+            if "handler_serves" in answer:
+                self.calls[tag] |= answer
+            else:
+                self.answers.pop(tag).set_result(answer)
         return {"error": "the driver has exited"}
 
     async def __call__(self, call: Json) -> Json:
+        """Returns the answer. A handler's latest `handler_serves` is added to `call`, even afterward."""
         assert self.process.stdin
         tag = next(self.tags)
+        self.calls[tag] = call
         answer = self.answers[tag] = asyncio.Future()
         self.process.stdin.write(json.dumps(call | {"tag": tag}).encode() + b"\n")
         await asyncio.wait([answer, self.reader], return_when=asyncio.FIRST_COMPLETED)
@@ -113,6 +126,16 @@ class CliDriver:
         }
         flags["units"] = "{}" if call["do"] == "adjust" else "--cost={}"
         return [policy, key, *(flag.format(call[name]) for name, flag in flags.items() if name in call)]
+
+
+async def start_libraries(cluster: Cluster) -> dict[str, ProcessDriver]:
+    urls = [f"http://{HOST}:{port}" for port in (cluster.patient_gateway, cluster.default_gateway)]
+    commands: dict[str, list[str | Path]] = {
+        "rust": [cluster.binaries / "scenario-driver"],
+        "python": [sys.executable, "-B", HERE / "driver.py"],
+        "node": ["node", HERE / "driver.js", *urls],
+    }
+    return {name: ProcessDriver(await cluster.spawn(name, *command, piped=True)) for name, command in commands.items()}
 
 
 async def post_with_retries(port: int, route: str, body: Json) -> Json:

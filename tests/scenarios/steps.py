@@ -1,6 +1,7 @@
 """Runs the steps of one scenario through one driver, and compares the answers."""
 
 import asyncio
+import itertools
 import tomllib
 
 from .cluster import HERE, TIMEOUT, Cluster, Json, attempts
@@ -8,7 +9,9 @@ from .drivers import Driver, FakeDriver
 
 PHASES = ("healthy", "paused", "resumed", "failover")
 ID_OPTIONS = {"id", "retry", "request_ttl_ms"}
-OPTIONS = {"units", "ttl_ms", "wait_ms", "wait_with_id", "refundable", "timeout_ms", "cancel_ms", "defaults"}
+OPTIONS = {"units", "ttl_ms", "wait_ms", "wait_with_id", "refundable", "timeout_ms", "cancel_ms", "defaults", "fails"}
+# The conditions that hold for every run with request IDs.
+ID_CONDITIONS = {"repeats", "default-wait"}
 # An answer may leave these out.
 ABSENT = {"error": "", "ended": "", "replayed": False, "degraded": False}
 TRAFFIC_INTERVAL = 0.1
@@ -31,10 +34,25 @@ def load() -> Json:
         steps = [step for phase in PHASES for step in scenario.get(phase, [])]
         for step in steps:
             assert set(step) <= {"do", "when", "expect", "eventually", *ID_OPTIONS, *OPTIONS}, step
+        assert_repeats(scenario, steps)
         for item in [scenario, *steps, *scenario["totals"]]:
             conditions |= {word.removeprefix("!") for word in item.get("when", "").split()}
-    assert conditions == {"id", *file["difference"]}, f"unknown or unused differences among {conditions}"
+    assert conditions == {*ID_CONDITIONS, *file["difference"]}, f"unknown or unused differences among {conditions}"
     return file
+
+
+def assert_repeats(scenario: Json, steps: list[Json]) -> None:
+    """Verifies that each step with the condition "repeats" does repeat an earlier one."""
+    earlier = set()
+    for step in steps:
+        name = step["do"], step.get("id")
+        assert "repeats" not in step.get("when", "").split() or name in earlier, f"{scenario['name']}: {step}"
+        earlier.add(name)
+
+
+def conditions_of(differences: Json, library: str, variant: str) -> set[str]:
+    listed = {name for name, it in differences.items() if library in it["in"] and it.get("variant", variant) == variant}
+    return listed | ID_CONDITIONS if variant == "id" else listed
 
 
 def applies(item: Json, conditions: set[str]) -> bool:
@@ -48,7 +66,8 @@ class Run:
         self.key = key
         self.driver = driver
         self.conditions = conditions
-        self.served = 0
+        # The IDs that got 200. A request without one counts by itself.
+        self.served: set[object] = set()
         self.refused = 0
 
     def __str__(self) -> str:
@@ -76,28 +95,31 @@ class Run:
         call = {"do": step["do"], "policy": self.policy, "key": self.key, "units": 1, "timeout_ms": TIMEOUT * 1000}
         if step["do"] == "reserve":
             call["ttl_ms"] = 600_000
-        names = OPTIONS | ID_OPTIONS if "id" in self.conditions else OPTIONS
+        names = OPTIONS | ID_OPTIONS if "repeats" in self.conditions else OPTIONS
         call |= {name: value for name, value in step.items() if name in names}
         try:
             answer = await asyncio.wait_for(self.driver(call), 2 * TIMEOUT)
         except TimeoutError:
             raise Failure(f"{self}: {step} got no answer") from None
         if step["do"] == "serve":
-            if answer.get("status") not in (200, 503):
+            if answer.get("status") not in (502 if step.get("fails") else 200, 503):
                 raise Failure(f"{self}: the middleware answered {answer}")
-            self.served += answer["status"] == 200
+            if answer["status"] == 200:
+                self.served.add(call.get("id", object()))
             self.refused += answer["status"] == 503
         return ABSENT | {name: value for name, value in answer.items() if value is not None}
 
     async def send_traffic(self, stop: asyncio.Event) -> None:
-        while not stop.is_set():
-            await self.call(self.scenario["traffic"])
+        for number in itertools.count():
+            if stop.is_set():
+                return
+            await self.call(self.scenario["traffic"] | {"id": f"traffic-{number // 2}"})
             await asyncio.sleep(TRAFFIC_INTERVAL)
 
     async def verify_total(self, cluster: Cluster) -> None:
         """Waits for the expected total, since refunds may still run in the background."""
         listed = next(total["is"] for total in self.scenario["totals"] if applies(total, self.conditions))
-        expected = [self.served] if listed == "served" else listed
+        expected = [len(self.served)] if listed == "served" else listed
         recorder = self.driver if isinstance(self.driver, FakeDriver) else cluster
         async for _ in attempts(0.25):
             if (total := await recorder.total(self.policy, self.key)) in expected:
