@@ -104,6 +104,11 @@ pub fn run(
     report("alone", alone::check(history));
     report("totals add up", super::totals::check(&seen.accounts, coverage));
     report("credits add up", super::credits::check(&seen.accounts, coverage));
+    if let Some(ledger) = &seen.ledger {
+        for found in super::served::check(ledger, seen.long_outage_at, messages, &key_space, coverage) {
+            report("billed equals served", found);
+        }
+    }
     report("bounded", floods::check_wallets_are_served(&logs, &wholes, &key_space));
     let once = Once::new(&seen.idempotent, &replays, &key_space);
     report("never twice", once.check_answers(coverage));

@@ -44,6 +44,7 @@ pub mod receipts;
 pub mod records;
 pub mod remembered;
 pub mod replay;
+pub mod served;
 pub mod stays_up;
 pub mod time_forward;
 pub mod totals;

@@ -17,6 +17,7 @@ use crate::workload::billing::Account;
 use crate::workload::flood::HandleFlood;
 use crate::workload::idempotent::IdempotentCalls;
 use crate::workload::overrides::OverrideRequest;
+use crate::workload::service::Ledger;
 
 /// A log entry that some replica has applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,6 +133,10 @@ pub struct Observations {
     pub exports: Vec<Vec<quorate_proto::v1::WindowUsage>>,
     /// The ledgers of the billed customers, once they have stopped.
     pub accounts: Vec<Account>,
+    /// The ledger of the service, once its customers have stopped.
+    pub ledger: Option<Ledger>,
+    /// The start of the outage that outlasts the service's refunds, if the run has one.
+    pub long_outage_at: Option<i64>,
     /// The step of all clocks, if the run has one.
     pub common_step: Option<CommonStep>,
     /// The calls with idempotency keys and handles.

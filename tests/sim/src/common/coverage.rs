@@ -150,7 +150,7 @@ pub enum Fault {
     ShardSplit,
     MovedKeyRefused,
     CorrectionDivided,
-    // All from here on need credits.
+    // These need credits.
     CreditsAdded,
     CreditsAddedAgain,
     CreditsVoided,
@@ -163,12 +163,33 @@ pub enum Fault {
     CreditsSplitOff,
     CreditsOnFullShard,
     CreditsSumExact,
+    // All from here on need the service.
+    OrderPlaced,
+    OrderServed,
+    OrderRepeated,
+    OrderOnSeveralShards,
+    AttemptCanceled,
+    AttemptDenied,
+    AttemptUnanswered,
+    HandlerRefunded,
+    RefusedBeforeSent,
+    LockedOutByStall,
+    ExcusedByOutage,
+    ExcusedByRefundById,
 }
 
 impl Fault {
+    /// The exceptions that excuse a difference between an order's bill and what was served.
+    pub const EXCUSES: [Fault; 2] = [Fault::ExcusedByOutage, Fault::ExcusedByRefundById];
+
     /// Returns whether only the theme `credits` produces the event.
     pub fn needs_credits(self) -> bool {
-        self >= Fault::CreditsAdded
+        (Fault::CreditsAdded..Fault::OrderPlaced).contains(&self)
+    }
+
+    /// Returns whether only the theme `service` produces the event.
+    pub fn needs_service(self) -> bool {
+        self >= Fault::OrderPlaced
     }
 }
 

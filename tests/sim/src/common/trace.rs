@@ -13,7 +13,7 @@ use tokio::runtime::{self, Handle, Runtime};
 use super::layout::MachineId;
 
 /// The names under which the invariant checkers report violations.
-pub const CHECKER_NAMES: [&str; 25] = [
+pub const CHECKER_NAMES: [&str; 26] = [
     "alone",
     "durable",
     "never over",
@@ -39,6 +39,7 @@ pub const CHECKER_NAMES: [&str; 25] = [
     "totals add up",
     "credits add up",
     "stays up",
+    "billed equals served",
 ];
 
 thread_local! {

@@ -1,4 +1,4 @@
-//! A record of the frames that clients send and the answers that nodes send back.
+//! A record of the frames and calls that clients send, and the answers that nodes send back.
 //!
 //! Early grants and leases cannot be judged from the callers' history and the logs alone. A lost early grant is in no
 //! log, and a client takes leases and refunds canceled calls without any caller seeing it. Nor does a caller see the peeks
@@ -30,6 +30,8 @@ pub struct Messages {
     pub frames: Vec<SentFrame>,
     /// Every answer with its channel, whether or not it arrived.
     pub answers: Vec<(ChannelId, v1::FrameAnswer)>,
+    /// Every unary call that found a connection, with the simulated time at which it left the client.
+    pub calls: Vec<(i64, v1::BatchedCall)>,
     /// The number of clients so far.
     clients: u32,
 }
@@ -67,6 +69,15 @@ impl Tap {
             let sent_at = origin.elapsed().as_micros() as i64;
             self.messages().frames.push(SentFrame { client: self.client, channel, sent_at, frame: frame.clone() });
         }
+    }
+
+    /// Records a unary call, and returns the number of calls so far. Must be called on the clients' runtime.
+    pub(super) fn record_call(&self, call: &v1::BatchedCall) -> usize {
+        let mut messages = self.messages();
+        if let Some(origin) = self.origin {
+            messages.calls.push((origin.elapsed().as_micros() as i64, call.clone()));
+        }
+        messages.calls.len()
     }
 
     /// Records an answer.

@@ -1,4 +1,4 @@
-//! The client-to-node transport on the simulated network. It stands in for the gRPC streams.
+//! The client-to-node transport on the simulated network. It stands in for the gRPC streams and calls.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,15 +6,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, abortable};
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use quorate_client::wire::{Incoming, ReportError, Wire, WireError};
 use quorate_node::node::Node;
 use quorate_node::services::{Frames, NO_CLUSTER};
-use quorate_proto::capabilities;
-use quorate_proto::v1;
+use quorate_proto::v1::limits_batches_server::LimitsBatches as _;
+use quorate_proto::{capabilities, trailers, v1};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::{UnboundedReceiverStream, WatchStream};
+use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use super::net::{ChannelId, Net};
@@ -176,6 +177,15 @@ impl SimWire {
     }
 }
 
+/// Runs one attempt of a unary call on `node`, as a batch of one.
+async fn run_call(node: Option<Arc<Node>>, call: v1::BatchedCall) -> Result<v1::BatchedResult, Status> {
+    let node = node.ok_or_else(|| Status::unavailable("the node is still starting"))?;
+    let mut request = with_capabilities(v1::LimitsBatch { calls: vec![call] });
+    request.metadata_mut().insert(trailers::ATTEMPT_ONLY, MetadataValue::from_static("true"));
+    let mut results = node.limits().run(request).await?.into_inner();
+    results.next().await.expect("each call of a batch has a result")
+}
+
 /// Forwards the node's responses to the client until the connection closes.
 async fn forward<T: Send + 'static>(
     net: Net,
@@ -215,6 +225,35 @@ impl Wire for SimWire {
             Ok(connection.responses.boxed())
         }
         .boxed()
+    }
+
+    /// Gives each call a connection of its own, so that calls overtake each other, and can arrive after they have failed.
+    fn call(
+        &self,
+        address: &str,
+        call: v1::BatchedCall,
+    ) -> Option<BoxFuture<'static, Result<v1::BatchedResult, Status>>> {
+        let (wire, address) = (self.clone(), address.to_owned());
+        let attempt = async move {
+            let Connection { to, request_channel, response_channel, inbox, mut responses } =
+                wire.connect(&address).map_err(|problem| Status::unavailable(problem.to_string()))?;
+            // gRPC drops the handler of a call whose caller has gone, unless the call shares a batch with others.
+            let is_alone = wire.tap.record_call(&call).is_multiple_of(2);
+            let (net, nodes) = (wire.net.clone(), wire.nodes.clone());
+            let (serve, handler) = abortable(async move {
+                let result = run_call(nodes.get(to), call).await;
+                net.stream(response_channel, Box::new(move || inbox.push(Ok(result))));
+            });
+            if is_alone {
+                wire.net.on_break(request_channel, Box::new(move || handler.abort()));
+            }
+            wire.net.stream(request_channel, Box::new(move || drop(tokio::spawn(serve))));
+            match responses.next().await {
+                Some(Ok(result)) => result,
+                _ => Err(Status::unknown("the connection broke")),
+            }
+        };
+        Some(attempt.boxed())
     }
 
     fn report(&self, address: &str, _: v1::FalsePositiveReport) -> BoxFuture<'static, Result<(), ReportError>> {

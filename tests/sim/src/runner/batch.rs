@@ -42,7 +42,19 @@ impl Summary {
                 self.decisions / self.seeds
             ));
         }
-        shortfalls.extend(self.missing(|fault| !fault.needs_credits()));
+        shortfalls.extend(self.missing(|fault| !fault.needs_credits() && !fault.needs_service()));
+        shortfalls
+    }
+
+    /// Returns the gaps of a batch of the theme `service`: events that never occurred, and too many excused bills.
+    pub fn service_shortfalls(&self) -> Vec<String> {
+        let mut shortfalls = self.missing(|fault| fault.needs_service() && !Fault::EXCUSES.contains(&fault));
+        let excused: u64 = Fault::EXCUSES.iter().map(|excuse| self.coverage.times(*excuse)).sum();
+        let served = self.coverage.times(Fault::OrderServed);
+        if excused * 100 >= served {
+            shortfalls
+                .push(format!("exceptions excused {excused} bills for {served} served orders; that is 1% or more"));
+        }
         shortfalls
     }
 
@@ -136,6 +148,17 @@ mod tests {
         let summary = run_batch(&Options { seed: 1, ..Options::default() }, seeds, run, |_| {}, |_| true);
         let failed: Vec<u64> = summary.failed.iter().map(|(seed, _)| *seed).collect();
         assert_eq!((summary.seeds, summary.repeated, failed), (3, 1, vec![2]));
+    }
+
+    #[test]
+    fn service_fails_once_exceptions_excuse_one_percent() {
+        let summary = Summary::default();
+        let is_excessive = || summary.service_shortfalls().iter().any(|line| line.contains("excused"));
+        summary.coverage.add(Fault::OrderServed, 200);
+        summary.coverage.count(Fault::ExcusedByOutage);
+        assert!(!is_excessive());
+        summary.coverage.count(Fault::ExcusedByRefundById);
+        assert!(is_excessive());
     }
 
     #[test]

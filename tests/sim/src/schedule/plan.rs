@@ -88,6 +88,8 @@ pub struct Plan {
     replace_clients: bool,
     /// Whether a run with credits has so little memory that one wallet fills a shard.
     fills_with_wallets: bool,
+    /// Whether the fault phase starts with an outage that outlasts the service's refunds.
+    pub outlasts_refunds: bool,
 }
 
 impl Plan {
@@ -116,7 +118,7 @@ impl Plan {
             nodes = 4;
         } else if matches!(theme, Theme::Sick | Theme::Distant) {
             nodes = if nodes <= 3 { 3 } else { 5 };
-        } else if theme == Theme::Credits {
+        } else if matches!(theme, Theme::Credits | Theme::Service) {
             nodes = if nodes <= 5 { 3 } else { 4 };
         } else if theme != Theme::Any {
             nodes = nodes.clamp(3, if matches!(theme, Theme::Usurpers | Theme::Absence) { 3 } else { 5 });
@@ -134,6 +136,8 @@ impl Plan {
             // The first strike lasts until the end, so no second one is needed.
             Theme::Absence => (HOUR, 2 * HOUR),
             Theme::CrashLoop => (LOOP_INTERVAL_US - 100_000, LOOP_INTERVAL_US),
+            // Leave time for orders to be served between the faults.
+            Theme::Service => (300_000, 4_000_000),
             _ => (50_000, strike_interval),
         };
         let replicas = if theme == Theme::Any { [0, 0, 0, 0, 1, 5][random.random_range(0..6)] } else { 0 };
@@ -146,6 +150,8 @@ impl Plan {
             Theme::Sick | Theme::Distant => random.random_range(10_000_000..15_000_000),
             // The day and the minute end 14 s into the run.
             Theme::Credits => 12_000_000,
+            // The random faults must not add up to an outage that outlasts a give-up.
+            Theme::Service => 18_000_000,
             _ => drawn,
         };
         let attack_new_leaders = random.random_range(0..4) == 0
@@ -163,6 +169,7 @@ impl Plan {
                 theme,
                 Theme::Billing
                     | Theme::Credits
+                    | Theme::Service
                     | Theme::Crowds
                     | Theme::Floods
                     | Theme::CrashLoop
@@ -171,7 +178,8 @@ impl Plan {
             );
         // Odd seeds start on one of the five previous releases, and their first rolling restart is an upgrade.
         let release = COMMANDS_VERSION - [0, 5, 0, 4, 0, 3, 0, 2, 0, 5, 0, 4, 0, 1, 0, 1][(options.seed % 16) as usize];
-        let has_short_queue = random.random_range(0..3) == 0 && !large && theme != Theme::Floods;
+        let has_short_queue =
+            random.random_range(0..3) == 0 && !large && !matches!(theme, Theme::Floods | Theme::Service);
         let plan = Plan {
             nodes,
             tick: TICK,
@@ -182,7 +190,12 @@ impl Plan {
             rejoins: theme == Theme::Forming && !options.seed.is_multiple_of(7),
             splits: matches!(
                 theme,
-                Theme::Billing | Theme::Credits | Theme::Splits | Theme::SplitRaces | Theme::FullSplits
+                Theme::Billing
+                    | Theme::Credits
+                    | Theme::Service
+                    | Theme::Splits
+                    | Theme::SplitRaces
+                    | Theme::FullSplits
             ) || (options.seed.is_multiple_of(3)
                 && !matches!(theme, Theme::Crowds | Theme::Floods | Theme::CrashLoop | Theme::Absence)),
             spread_leaders: options.seed % 11 < 5,
@@ -209,6 +222,7 @@ impl Plan {
             weights,
             replace_clients: random.random_range(0..2) == 0 || theme == Theme::Leases,
             fills_with_wallets: theme == Theme::Credits && options.seed.is_multiple_of(3),
+            outlasts_refunds: theme == Theme::Service && options.seed.is_multiple_of(20),
         };
         if plan.is_timed() { plan.on_healthy_cluster(random) } else { plan }
     }
@@ -308,6 +322,9 @@ impl Plan {
         let cut = if random.random_range(0..10) == 0 { long_outage(random) } else { short.max(long / 2) };
         match FaultKind::ALL[kind.unwrap_or(0)] {
             FaultKind::Kill if self.theme == Theme::CrashLoop => Action::KillAsLeader(nodes[0], short / 4),
+            FaultKind::Kill if self.theme == Theme::Service && random.random_range(0..3) == 0 => {
+                Action::Kill(nodes.to_vec(), long / 2 + short, false)
+            }
             FaultKind::Kill => Action::Kill(draw_victims(random, nodes), short, false),
             FaultKind::PowerLoss => Action::Kill(draw_victims(random, nodes), short, true),
             FaultKind::Pause => Action::Pause(machine_id, if random.random_range(0..3) == 0 { long } else { short }),

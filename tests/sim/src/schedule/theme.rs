@@ -110,6 +110,8 @@ pub enum Theme {
     Distant,
     /// Customers buy, spend and lose credits, while plans change and shards split or are full. No seed draws this theme
     Credits,
+    /// Customers repeat orders at three instances of a service, and each bill must equal what was served. No seed draws this theme
+    Service,
 }
 
 impl Theme {
@@ -197,6 +199,17 @@ impl Theme {
                 (FaultKind::Policy, 3),
                 (FaultKind::Placement, 1),
             ],
+            Theme::Service => &[
+                (FaultKind::Kill, 4),
+                (FaultKind::PowerLoss, 1),
+                (FaultKind::Pause, 3),
+                (FaultKind::CutOneWay, 1),
+                (FaultKind::CutTwoWay, 2),
+                (FaultKind::Network, 1),
+                (FaultKind::SlowDisk, 1),
+                (FaultKind::LateResponses, 2),
+                (FaultKind::Placement, 1),
+            ],
             Theme::SplitRaces => &[(FaultKind::Kill, 1), (FaultKind::CutTwoWay, 1)],
             Theme::FullSplits => {
                 &[(FaultKind::Kill, 2), (FaultKind::CutTwoWay, 2), (FaultKind::Policy, 2), (FaultKind::Placement, 1)]
@@ -242,6 +255,7 @@ impl Theme {
             }
             Theme::Billing => ShardVersion::SUBSCRIPTIONS,
             Theme::Credits => ShardVersion::CREDITS,
+            Theme::Service => ShardVersion::NEWEST,
             _ => ShardVersion::FIRST,
         }
     }
@@ -250,7 +264,7 @@ impl Theme {
     pub(super) fn draw_options(self, random: &mut SmallRng) -> OptionMix {
         let (escrow, leases) = match self {
             Theme::Escrow | Theme::HandOvers | Theme::CrashLoop => (true, false),
-            Theme::Billing | Theme::Credits => (false, false),
+            Theme::Billing | Theme::Credits | Theme::Service => (false, false),
             Theme::Sick | Theme::Distant => (random.random_range(0..4) == 0, false),
             Theme::Leases => (random.random(), true),
             _ => [(false, false), (true, false), (true, false), (true, true), (false, true)][random.random_range(0..5)],
@@ -271,13 +285,14 @@ impl Theme {
             quotas,
             billing: self == Theme::Billing,
             credits: self == Theme::Credits,
+            service: self == Theme::Service,
         }
     }
 
     pub(super) fn workload(self) -> Workload {
         match self {
             Theme::Usurpers => Workload::Denials,
-            Theme::LateFrames | Theme::Billing | Theme::Credits => Workload::Sparse,
+            Theme::LateFrames | Theme::Billing | Theme::Credits | Theme::Service => Workload::Sparse,
             Theme::Crowds | Theme::FullSplits => Workload::ManyKeys,
             Theme::Floods => Workload::Flood,
             Theme::CrashLoop => Workload::Steady,

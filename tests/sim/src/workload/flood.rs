@@ -118,8 +118,9 @@ impl HandleFlood {
                 limits: vec![limit(FLOODING[2], ROUTE.to_owned(), if is_denied { DENIED_COST } else { 2 })],
                 ttl_us: Some(if lasts { 3_600_000_000 } else { random.random_range(2_000_000..5_000_000) }),
                 idempotency_key: key(is_keyed && !has_id),
+                max_delay_us: None,
             };
-            let id = has_id.then(|| v1::RequestId { id: key(true), ttl_us: None, retry: is_denied });
+            let id = has_id.then(|| v1::RequestId { id: key(true), ttl_us: None, retry: is_denied, attempt: None });
             Reservation { request, id, settlement_key: key(records == Records::Grants && self.is_keyed_refused) }
         };
         (first..self.started).map(draw).collect()

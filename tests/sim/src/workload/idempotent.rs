@@ -372,7 +372,7 @@ impl Call {
                 )
             }
             Call::Send(Request { method: Method::Reserve(ttl), limits, .. }, id) => {
-                let call = v1::ReserveRequest { limits, idempotency_key, ttl_us: Some(ttl) };
+                let call = v1::ReserveRequest { limits, idempotency_key, ttl_us: Some(ttl), max_delay_us: None };
                 let (response, marks) = open(reserve(service, timeout, call, id).await?);
                 (
                     Reply::Decided(response.decision.unwrap_or_default(), response.handle),

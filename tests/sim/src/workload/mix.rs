@@ -46,4 +46,6 @@ pub struct OptionMix {
     pub billing: bool,
     /// Whether it has the prepaid ones, whose policies have credits.
     pub credits: bool,
+    /// Whether the run has the policies, instances and customers of [`service`](super::service).
+    pub service: bool,
 }

@@ -15,5 +15,6 @@ pub mod plans;
 pub mod policies;
 pub mod quotas;
 pub mod requests;
+pub mod service;
 mod splits;
 mod supplied;

@@ -224,6 +224,7 @@ pub fn defs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicyDef
         .chain(mix.operations.then(|| super::supplied::policies(changes / 2, mix)).into_iter().flatten())
         .chain(mix.billing.then(|| super::billing::policies::policies(changes)).into_iter().flatten())
         .chain(mix.credits.then(|| super::billing::policies::prepaid(changes)).into_iter().flatten())
+        .chain(mix.service.then(super::service::policies::policies).into_iter().flatten())
         .chain(constant)
         .collect()
 }
@@ -258,6 +259,7 @@ mod tests {
             quotas: true,
             billing: true,
             credits: true,
+            service: true,
         };
         for changes in 0..PERIOD {
             assert!(defs(changes, mix, true).iter().all(|policy| policy.validate().is_ok()));

@@ -25,7 +25,7 @@ impl Request {
             Identity::ExpiringId if random.random() => Some(SHORT_TTL_US),
             _ => LONG_TTLS_US[random.random_range(0..LONG_TTLS_US.len())],
         };
-        Call::Send(self.clone(), Some(v1::RequestId { id: self.key.clone(), ttl_us, retry }))
+        Call::Send(self.clone(), Some(v1::RequestId { id: self.key.clone(), ttl_us, retry, attempt: None }))
     }
 }
 

@@ -20,7 +20,7 @@ use crate::workload::policies::TAGS;
 
 /// The default and maximum number of workload clients.
 pub const CLIENT_COUNT: usize = 5;
-/// The default in a run that judges latency or credits, which needs little load.
+/// The default in a run that judges latency, credits or the service, which needs little load.
 const LIGHT_CLIENT_COUNT: usize = 2;
 /// The bulk load sends `FILL_ROUNDS` rounds of `FILL_CHECKS` checks with 16 keys each, cycling through `FILL_ROUTES`
 /// distinct checks. That gives each shard a few thousand keys, and then a log several times the size of their snapshot.
@@ -54,7 +54,7 @@ impl World {
 
     /// Returns the number of workload clients.
     pub(super) fn client_count(&self) -> usize {
-        let is_light = self.plan.is_timed() || self.plan.mix.credits;
+        let is_light = self.plan.is_timed() || self.plan.mix.credits || self.plan.mix.service;
         self.options.clients.unwrap_or(if is_light { LIGHT_CLIENT_COUNT } else { CLIENT_COUNT })
     }
 
@@ -65,6 +65,9 @@ impl World {
             let lifetimes = self.plan.lifetimes(&mut self.random);
             let _inside = self.clients.enter();
             self.client_tasks.push(tokio::spawn(async move { app.run(seed, lifetimes).await }));
+        }
+        if self.plan.mix.service {
+            self.start_service();
         }
         let is_prepaid = self.plan.mix.credits;
         if self.plan.mix.billing || is_prepaid {

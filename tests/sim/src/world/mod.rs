@@ -24,6 +24,7 @@ mod plans;
 mod recovery;
 mod restore;
 mod result;
+mod service;
 mod split_races;
 mod splits;
 mod supervisor;
@@ -230,6 +231,9 @@ impl World {
         }
         if self.plan.splits_full_shards() {
             self.split_fullest_shard();
+        }
+        if self.plan.outlasts_refunds {
+            self.outlast_refunds();
         }
         match self.plan.sickness {
             Some(sickness) => self.run_sick(sickness),

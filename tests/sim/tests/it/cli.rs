@@ -90,6 +90,15 @@ fn credits_add_up_on_full_shards() {
     }
 }
 
+#[test]
+fn service_bills_what_it_serves() {
+    let report = run_briefly("service", "14");
+    for event in ["order served", "order repeated", "order on several shards", "attempt canceled", "handler refunded"] {
+        let times = report.lines().find_map(|line| line.strip_suffix(&format!(" × {event}")));
+        assert_ne!(times.unwrap().trim(), "0", "{event}: {report}");
+    }
+}
+
 /// Defines a test for each theme, so that the themes use all cores.
 macro_rules! theme_tests {
     ($($name:ident: $theme:ident,)*) => {
@@ -130,8 +139,15 @@ theme_tests! {
 
 #[test]
 fn every_theme_has_a_test() {
-    let with_own_test =
-        [Theme::Any, Theme::LateFrames, Theme::Restores, Theme::SplitRaces, Theme::FullSplits, Theme::Credits];
+    let with_own_test = [
+        Theme::Any,
+        Theme::LateFrames,
+        Theme::Restores,
+        Theme::SplitRaces,
+        Theme::FullSplits,
+        Theme::Credits,
+        Theme::Service,
+    ];
     for theme in Theme::value_variants() {
         assert!(with_own_test.contains(theme) || BRIEFLY_TESTED.contains(theme), "{theme:?} has no test");
     }

@@ -88,7 +88,8 @@ impl Call {
         let (id, idempotency_key) =
             if self.has_request_id { (to.request_id(self.id), String::new()) } else { (None, self.id) };
         let result = if self.reserves {
-            let call = v1::ReserveRequest { limits, idempotency_key, ttl_us: Some(RESERVATION_TTL.as_micros() as u64) };
+            let ttl_us = Some(RESERVATION_TTL.as_micros() as u64);
+            let call = v1::ReserveRequest { limits, idempotency_key, ttl_us, max_delay_us: None };
             reserve(&service, to.timeout, call, id).await.map(|it| it.into_inner()).map(|it| (it.decision, it.handle))
         } else {
             let call = v1::LimitsCheckRequest { limits, idempotency_key, refundable: true, ..Default::default() };

@@ -46,7 +46,7 @@ impl Attempt {
     }
 
     pub(super) fn request_id(&self, id: String) -> Option<v1::RequestId> {
-        Some(v1::RequestId { id, ttl_us: None, retry: self.is_resend })
+        Some(v1::RequestId { id, ttl_us: None, retry: self.is_resend, attempt: None })
     }
 
     /// Returns the request for the change of a plan or an override that has `id`.

@@ -112,8 +112,12 @@ impl Service {
             cost: Some(cost),
             ..Default::default()
         });
-        let request =
-            (by == Coordinator::NodeWithRequestId).then_some(v1::RequestId { id, ttl_us: None, retry: false });
+        let request = (by == Coordinator::NodeWithRequestId).then_some(v1::RequestId {
+            id,
+            ttl_us: None,
+            retry: false,
+            attempt: None,
+        });
         let call = Some(v1::LimitsCheckRequest { limits: limits.into(), ..Default::default() });
         let request = with_capabilities(v1::CheckWithId { request, call });
         let response = self.wire.unary(0, |node| async move { node.limits().check(request).await }).await;

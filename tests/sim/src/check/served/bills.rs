@@ -1,0 +1,114 @@
+//! Compares the bills of one customer with the orders that it was served.
+
+use super::Excuse;
+use crate::workload::service::policies::{CALLS, Gate, UNITS};
+use crate::workload::service::{Customer, Ledger, Order, Record};
+
+/// The time in which a healthy cluster completes a give-up, in microseconds.
+const GIVE_UP_US: i64 = 500_000;
+
+/// A limit that bills only one order.
+pub(super) struct BilledLimit {
+    pub(super) policy: &'static str,
+    pub(super) key: String,
+    /// The units that a grant charges.
+    charged: u64,
+    /// The units to bill if the order is served.
+    price: u64,
+}
+
+pub(super) fn limits_of(order: &Order) -> [BilledLimit; 2] {
+    [
+        BilledLimit { policy: CALLS, key: order.calls_key(), charged: 1, price: 1 },
+        BilledLimit { policy: UNITS, key: order.units_key(), charged: order.charged_units(), price: order.units },
+    ]
+}
+
+/// Checks each bill of the customer. Returns the excuse that each of its orders needs, if any.
+pub(super) fn check(
+    ledger: &Ledger,
+    customer: &Customer,
+    orders: &[Order],
+    long_outage_at: Option<i64>,
+) -> Result<Vec<Option<Excuse>>, String> {
+    let bill = |policy, key| ledger.bills.get(&(policy, key)).copied().unwrap_or(0);
+    let mut excuses = Vec::new();
+    for order in orders {
+        let record = order.record();
+        let mut excuse = None;
+        for BilledLimit { policy, key, charged, price } in limits_of(order) {
+            let (billed, due) = (bill(policy, key), if record.served.is_some() { price } else { 0 });
+            if billed == due {
+                continue;
+            }
+            excuse = if billed == due + charged && lost_give_up(&record, long_outage_at) {
+                Some(Excuse::Outage)
+            } else if billed == 0 && raced_with_refund(&record) {
+                Some(Excuse::RefundById)
+            } else {
+                return Err(format!("{order} is billed {billed} under {policy}, but {due} were served: {record:?}"));
+            };
+        }
+        excuses.push(excuse);
+    }
+    if customer.gate == Gate::Quota {
+        let served = orders.iter().filter(|order| order.record().served.is_some()).count();
+        let billed = bill(Gate::Quota.policy(), customer.gate_key()) as usize;
+        // The orders share this bill. Its excess is put down to those that are excused already, and then to others.
+        let mut lost: Vec<usize> =
+            (0..orders.len()).filter(|nth| lost_give_up(&orders[*nth].record(), long_outage_at)).collect();
+        lost.sort_by_key(|nth| excuses[*nth].is_none());
+        let Some(excused) = billed.checked_sub(served).and_then(|excess| lost.get(..excess)) else {
+            return Err(format!("the quota is billed {billed} orders, but {served} were served"));
+        };
+        for nth in excused {
+            excuses[*nth] = Some(Excuse::Outage);
+        }
+    }
+    Ok(excuses)
+}
+
+/// Returns whether an attempt that did not do the work could have charged before the outage, and not given up in time.
+fn lost_give_up(record: &Record, long_outage_at: Option<i64>) -> bool {
+    let Some(outage_at) = long_outage_at else { return false };
+    record.attempts.iter().enumerate().any(|(index, attempt)| {
+        let did_work = record.served.is_some_and(|(by, _)| by == index);
+        !did_work && attempt.started_at < outage_at && attempt.ended_at > outage_at - GIVE_UP_US
+    })
+}
+
+/// Returns whether the attempt that did the work had started before a refund by the order's ID was complete.
+pub(super) fn raced_with_refund(record: &Record) -> bool {
+    let Some((by, _)) = record.served else { return false };
+    record.refunds_by_id.iter().any(|(_, ended_at)| record.attempts[by].started_at < *ended_at)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::served::test_orders;
+    use crate::workload::service::Reply;
+
+    /// Checks one order, with an attempt from 1 s to 2 s, that was billed `times` times.
+    fn excuse(reply: Reply, times: u64, long_outage_at: Option<i64>) -> Result<Option<Excuse>, String> {
+        let orders = test_orders(Gate::Burst, &[(1_000, 2_000, reply)]);
+        let bills = limits_of(&orders[0]).map(|limit| ((limit.policy, limit.key), times * limit.price));
+        let ledger = Ledger { customers: Vec::new(), bills: bills.into() };
+        check(&ledger, &orders[0].customer, &orders, long_outage_at).map(|excuses| excuses[0])
+    }
+
+    #[test]
+    fn order_is_billed_once_if_served_and_otherwise_never() {
+        assert_eq!([0, 1, 2].map(|times| excuse(Reply::Served, times, None).is_ok()), [false, true, false]);
+        assert_eq!([0, 1].map(|times| excuse(Reply::Canceled, times, None).is_ok()), [true, false]);
+    }
+
+    #[test]
+    fn outage_excuses_only_the_charge_of_an_attempt_in_flight() {
+        assert_eq!(excuse(Reply::Canceled, 1, Some(1_500_000)), Ok(Some(Excuse::Outage)));
+        assert!(excuse(Reply::Canceled, 1, Some(900_000)).is_err(), "the attempt began during the outage");
+        assert!(excuse(Reply::Canceled, 1, Some(3_000_000)).is_err(), "the give-up had time");
+        assert!(excuse(Reply::Served, 0, Some(1_500_000)).is_err());
+        assert!(excuse(Reply::Served, 2, Some(1_500_000)).is_err());
+    }
+}
