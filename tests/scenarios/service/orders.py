@@ -13,8 +13,6 @@ from ..steps import Failure
 
 BILLED_POLICIES = ("requests", "orders")
 LAYOUTS = ("one limit", "one shard", "several shards")
-# The customers of a layout share its rate limits, which deny or delay some of their requests.
-CUSTOMERS = 3
 MAX_ATTEMPTS = 5
 ORDER_INTERVAL = 0.3
 
@@ -90,7 +88,8 @@ class Customers:
 
     async def create(self, name: str, chance: random.Random) -> Order:
         layout = chance.choice(LAYOUTS)
-        customer = f"customer-{LAYOUTS.index(layout)}-{chance.randrange(CUSTOMERS)}"
+        # The orders of a layout share its rate limits, which deny or delay some of them.
+        customer = f"customer-{LAYOUTS.index(layout)}"
         keys = {"requests": name}
         if layout == "one shard":
             keys = dict.fromkeys(BILLED_POLICIES, f"{{{customer}}}{name}")
