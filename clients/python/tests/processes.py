@@ -83,14 +83,20 @@ class Node:
 
     def start(self) -> None:
         """Starts the node. If it has no data, it forms a new cluster without policies."""
-        flags = [f"--data-dir={self._directory}", f"--listen={self.endpoint}", f"--initial-members={self.endpoint}"]
-        self._process = subprocess.Popen([BINARIES / "quorated", *flags, "--initial-shards=3"], env={})
+        is_new = not self._directory.exists()
+        flags = [f"--data-dir={self._directory}", f"--listen={self.endpoint}"]
+        self._process = subprocess.Popen([BINARIES / "quorated", *flags], env={})
+        if is_new:
+            self._operate("cluster", "init", f"--nodes={self.endpoint}", "--shards=3")
 
     def apply(self, policies: str) -> None:
-        """Applies the policies as soon as the cluster has formed."""
-        command = [BINARIES / "quorate", "--endpoints", self.endpoint, "policy", "apply", "-f", "-"]
+        self._operate("policy", "apply", "-f", "-", text=policies)
+
+    def _operate(self, *words: str, text: str = "") -> None:
+        """Repeats a command until the node is ready for it."""
+        command = [BINARIES / "quorate", "--endpoints", self.endpoint, *words]
         deadline = time.monotonic() + 60
-        while subprocess.run(command, env={}, input=policies, text=True, check=False).returncode:
+        while subprocess.run(command, env={}, input=text, text=True, check=False).returncode:
             assert time.monotonic() < deadline
             time.sleep(0.05)
 
@@ -116,8 +122,8 @@ class Node:
 def single_node(port: int, policies: str) -> Iterator[Node]:
     with tempfile.TemporaryDirectory() as directory:
         node = Node(Path(directory) / "data", port)
-        node.start()
         try:
+            node.start()
             node.apply(policies)
             yield node
         finally:
