@@ -88,6 +88,10 @@ impl Shard {
         let mut record = match known {
             // The answer is pinned, abandoned or a denial, so the attempt can change nothing.
             Some(record) if record.has_answer() && !record.attempts.has_holders() => return Answer::Done,
+            // Only the original call can lead its node to the grant.
+            Some(record) if record.has_answer() && !record.matches(request.key().digest) => {
+                return Answer::Refused(Refusal::Invalid(reasons::KEY_REUSED));
+            }
             Some(record) if record.attempts.has_given_up(attempt) => return Answer::Done,
             Some(record) if record.attempts.holds(attempt) || self.has_memory_for_attempt(&record) => record,
             Some(_) => return Answer::Refused(Refusal::Invalid(reasons::KEYS_FULL)),

@@ -12,12 +12,15 @@
 
 use std::sync::Arc;
 
+use quorate_client::task;
 use quorate_core::reasons;
 use quorate_proto::v1::ended::Cause;
 use quorate_proto::v1::give_up_request::Call;
 use quorate_proto::v1::handle_contents::Kind;
 use quorate_proto::v1::record_options::Attempt;
 use quorate_proto::{trailers, v1};
+use tokio::sync::oneshot;
+use tokio::time::timeout_at;
 use tonic::Status;
 
 use super::corrections::corrected;
@@ -26,6 +29,7 @@ use super::records::CallId;
 use super::response::is_replayed;
 use super::sharded::{ChargeKind, ShardedCheck};
 use crate::auth::Permission;
+use crate::caps;
 use crate::control::Feature;
 use crate::random::Random;
 use crate::services::forward::errors::{charged, has_reason, refused};
@@ -50,13 +54,24 @@ impl ServiceCall {
         };
         let Some(key @ CallId { attempt: Some(attempt), .. }) = key else { return Err(incomplete()) };
         let step = Outgoing::claim(key.record).with_attempt(Some(Attempt::GivesUp(attempt.number)));
-        if !self.send(key.home, step).await?.record.is_abandoned {
+        if !self.send(key.home, step).await.map_err(explain_reuse)?.record.is_abandoned {
             return Ok(v1::CorrectionResponse::default());
         }
         let key = Some(CallId { attempt: None, skips_denial: false, ..key });
         check.reserve_refund(key);
-        let (check, outcomes) = self.execute(check, key, &*random).await.map_err(|status| charged(status, true))?;
-        self.refund_abandoned(&check, &outcomes).await.map_err(|status| charged(status, true))
+        // The refund outlasts the call. On several shards, a try that runs out of time would make the next one longer.
+        let (deadline, (report, refunded)) = (self.deadline, oneshot::channel());
+        self.deadline += caps::ROLLBACK_TIMEOUT;
+        task::spawn(async move {
+            let refund = async {
+                let (check, outcomes) = self.execute(check, key, &*random).await?;
+                self.refund_abandoned(&check, &outcomes).await
+            };
+            drop(report.send(refund.await));
+        });
+        let refunded = timeout_at(deadline, refunded).await.ok().and_then(Result::ok);
+        let unfinished = || Err(Status::unavailable("the grant is given up, but not yet refunded; repeat the give-up"));
+        refunded.unwrap_or_else(unfinished).map_err(|status| charged(status, true))
     }
 
     /// Returns how the grant with this `decision` has ended, if it has. Fails as superseded if the call must move on.
@@ -137,6 +152,13 @@ impl ServiceCall {
 
 fn incomplete() -> Status {
     Status::invalid_argument("the give-up needs a check or a reservation, with its request ID and attempt")
+}
+
+fn explain_reuse(status: Status) -> Status {
+    if !has_reason(&status, trailers::KEY_REUSED) {
+        return status;
+    }
+    refused(trailers::KEY_REUSED, "the request ID belongs to another call; give up with the call's original content")
 }
 
 /// Returns whether a new charge would bill nothing twice. A refund cannot lower a total that is final.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_core::ShardVersion;
+use quorate_proto::trailers;
 use quorate_proto::v1::ended::Cause;
 use quorate_proto::v1::give_up_request::Call;
 use quorate_proto::v1::node_command::Command;
@@ -11,6 +12,7 @@ use quorate_proto::v1::requests_server::Requests;
 use quorate_proto::v1::{self, CallerLimit};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
+use tokio::time::sleep;
 use tonic::{Request, Status};
 
 use super::cluster::{Delivery, MemoryCluster, PROMPT};
@@ -18,6 +20,7 @@ use super::ended::{ended, keys_of_halves};
 use super::memory::no_memory;
 use super::requests::id;
 use super::{is_allowed, limit, reason};
+use crate::caps;
 use crate::services::forward::errors::{has_reason, may_have_charged};
 
 /// The calls for one order, as middleware makes them.
@@ -170,9 +173,35 @@ async fn repeat_finishes_an_interrupted_give_up() {
             _ => PROMPT,
         });
         assert!(may_have_charged(&order.give_up(attempt("r", 1)).await.unwrap_err()));
+        sleep(caps::ROLLBACK_TIMEOUT).await;
         assert_eq!((reason(order.send(attempt("r", 2)).await), order.bills()), ("Unavailable".into(), 1));
         order.cluster.set_network(|_, _| PROMPT);
         assert_eq!((reason(order.send(attempt("r", 3)).await), order.bills()), ("superseded".into(), 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn give_up_on_slow_shards_finishes_after_its_deadline() {
+    for order in orders() {
+        let order = Order { timeout: Duration::from_secs(1), ..order };
+        assert!(order.is_served(attempt("r", 1)).await);
+        order.cluster.set_network(|_, _| Delivery::After(Duration::from_millis(400)));
+        assert!(may_have_charged(&order.give_up(attempt("r", 1)).await.unwrap_err()));
+        sleep(caps::ROLLBACK_TIMEOUT).await;
+        assert_eq!(order.bills(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn give_up_with_other_content_changes_nothing() {
+    for order in orders() {
+        assert!(order.is_served(attempt("r", 1)).await);
+        let other = Order { is_reservation: !order.is_reservation, ..order.clone() };
+        let refusal = other.give_up(attempt("r", 1)).await.unwrap_err();
+        assert!(has_reason(&refusal, trailers::KEY_REUSED) && refusal.message().contains("original"), "{refusal}");
+        assert_eq!((order.give_up(attempt("r", 2)).await.unwrap(), order.bills()), (0, 1));
+        order.give_up(attempt("r", 1)).await.unwrap();
+        assert_eq!(order.bills(), 0);
     }
 }
 
