@@ -135,6 +135,8 @@ class Client {
       return (await this.#complete("give-up", giveUpBody(charge), options)).changed;
     } catch (error) {
       if (lacksGiveUps(error)) return undefined;
+      // A handler cannot wait out an outage.
+      if (options.signal?.aborted || (error instanceof QuorateError && error.isUnavailable)) void this.#decider.refunds.undo(charge);
       throw error;
     }
   }

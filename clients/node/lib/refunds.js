@@ -112,8 +112,8 @@ class Refunds {
       if (number && numberTookEffect !== false) await this.#giveUpOrRefund(charge, grant, until);
       else await this.#holdRepeats(charge, this.#refund(charge, grant, until));
     } catch (/** @type {any} */ error) {
-      // Without a grant, this code means that nothing was charged.
-      if (grant || error?.code !== "handle_expired") this.#warn(error);
+      // Without a grant, these codes mean that nothing was charged.
+      if (grant || !["handle_expired", "idempotency_key_reused"].includes(error?.code)) this.#warn(error);
     } finally {
       this.#count--;
     }

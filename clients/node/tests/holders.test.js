@@ -123,6 +123,18 @@ test("an order stays billed until every handler that got it has refunded it", as
   }
 });
 
+test("a handler's refund goes on after it has timed out", async (context) => {
+  const outage = gate();
+  let tries = 0;
+  const client = await proxied(context, { "give-up": (forward) => (tries++ ? outage.then(forward) : new Promise(() => {})) });
+  const { decision } = await instance(client, [["monthly", "outage"]])("order");
+  await assert.rejects(client.refund(decision, { timeoutMs: 200 }), { isUnavailable: true });
+  await until(() => tries > 1);
+  assert.equal(await billed("outage"), 1);
+  outage.open();
+  await until(async () => (await billed("outage")) === 0);
+});
+
 test("a customer who obeys Retry-After is served, although the denial was stored", async () => {
   const limits = [["monthly", `${tags[0]}patient`], ["burst", `${tags[1]}patient`]];
   const [first, second] = [instance(new Client({ url: cluster.url, timeoutMs: 20_000, proxyRetries: true }), limits), instance(other, limits)];

@@ -163,7 +163,7 @@ impl<'a> Refund<'a> {
         let dispatcher = Arc::clone(self.dispatcher);
         let refund = async move {
             match &charge.stored {
-                Some(stored) => dispatcher.unary(deadline).refund(stored).await,
+                Some(stored) => dispatcher.refund_stored(stored, deadline).await,
                 None => dispatcher.refund(&charge, is_rollback, dispatcher.operation_deadline(deadline)).await,
             }
         };

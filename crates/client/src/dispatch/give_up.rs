@@ -7,6 +7,7 @@
 //! Invariant: a call that fails without `may_have_charged` holds nothing.
 
 use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use quorate_core::ShardVersion;
@@ -14,6 +15,7 @@ use quorate_proto::v1::{self, give_up_request::Call};
 
 use super::Dispatcher;
 use super::unary::micros;
+use crate::Error;
 use crate::types::charge::StoredCharge;
 use crate::types::request::RequestId;
 
@@ -47,7 +49,21 @@ impl Dispatcher {
     }
 
     /// Gives up `hold` in the background.
-    pub(super) fn give_up(self: &Arc<Self>, hold: StoredCharge) {
-        self.background_refunds.spawn(Arc::clone(self).refund_unused(Arc::new(hold)).boxed());
+    pub(super) fn give_up(self: &Arc<Self>, hold: impl Into<Arc<StoredCharge>>) {
+        self.background_refunds.spawn(Arc::clone(self).refund_unused(hold.into()).boxed());
+    }
+
+    /// Refunds `charge` for a caller. If it is a hold and the cluster is unavailable, goes on in the background, because a
+    /// handler cannot wait out an outage.
+    pub(crate) async fn refund_stored(
+        self: &Arc<Self>,
+        charge: &Arc<StoredCharge>,
+        timeout: Option<Duration>,
+    ) -> Result<usize, Error> {
+        let result = self.unary(timeout).refund(charge).await;
+        if matches!(**charge, StoredCharge::Hold(_)) && result.as_ref().is_err_and(|it| it.kind().is_unavailable()) {
+            self.give_up(Arc::clone(charge));
+        }
+        result
     }
 }

@@ -68,7 +68,7 @@ impl Decided {
     /// the decision charged nothing.
     ///
     /// With a request ID, the refund speaks only for this request. The order stays billed if a repeat of it, or the request
-    /// that this one repeats, has been served.
+    /// that this one repeats, has been served. If such a refund fails in an outage, the client keeps trying for 30 s.
     ///
     /// ```
     /// # async fn f(client: quorate_client::Client, decided: quorate_client::layer::Decided) {

@@ -96,6 +96,26 @@ async fn handler_refunds_only_its_own_request() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn handler_refund_outlasts_an_outage() {
+    let (cluster, client) = start().await;
+    let handler = service_fn(|request: Request<()>| {
+        let mut response = Response::new(String::new());
+        response.extensions_mut().insert(request.extensions().get::<Decided>().unwrap().clone());
+        std::future::ready(Ok::<_, Infallible>(response))
+    });
+    let request = Request::get("/").header("customer", "k").header("order", "a").body(()).unwrap();
+    let response = Instance::new(&client).layer.layer(handler).oneshot(request).await.unwrap();
+    let charge = response.extensions().get::<Decided>().unwrap().take_charge().unwrap();
+    cluster.set_unavailable(true);
+    assert!(client.refund(charge).await.unwrap_err().kind().is_unavailable());
+    sleep(20 * SECOND).await;
+    assert_eq!(used(&cluster, "k"), 1);
+    cluster.set_unavailable(false);
+    sleep(10 * SECOND).await;
+    assert_eq!(used(&cluster, "k"), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn customer_who_obeys_retry_after_is_served() {
     let (cluster, client) = start().await;
     let key = apart(&cluster);

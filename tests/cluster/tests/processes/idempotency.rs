@@ -176,6 +176,7 @@ async fn calls_with_an_id_use_the_clients_runtime_and_stay_with_its_cluster() {
         assert!(runtime.block_on(clone.reserve("bucket", "alice").request_id("a").into_future()).unwrap().allowed());
         runtime
     };
+    #[allow(clippy::disallowed_methods, reason = "a second runtime needs a thread of its own")]
     let idle = tokio::task::spawn_blocking(first_call).await.unwrap();
     let second = client.reserve("bucket", "alice").request_id("b").deadline(TIMEOUT / 6).await;
     idle.shutdown_background();
