@@ -21,8 +21,6 @@ use crate::workload::application::Application;
 pub(super) const LAYER_TIMEOUTS: [Option<Duration>; 3] = [Some(SHORT_TIMEOUT), Some(Duration::from_secs(1)), None];
 /// The deadline under [`Gate::Lockout`], where requests that wait out an outage together would exceed the limit.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
-/// The deadline of a refund behind the layer. It equals the time for which the client retries a give-up.
-const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The deadline of a job's settlement or refund. It outlasts every outage.
 const CORRECTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// The lifetime of a reservation. It outlasts the run.
@@ -148,7 +146,7 @@ async fn handle(client: Client, request: Request<()>) -> Result<Response<()>, In
     let is_free = work == Work::Failed || (work == Work::Stored && visit.handling.refunds_repeat);
     if is_free && let Some(charge) = decided.take_charge() {
         visit.order.record().refunds += 1;
-        let result = client.refund(charge).deadline(GIVE_UP_TIMEOUT).await;
+        let result = client.refund(charge).await;
         visit.log(format_args!("the handler's refund returns {result:?}"));
     }
     let mut response = Response::new(());
