@@ -4,7 +4,7 @@
 //!
 //! It reads no log and no decision, only the service's [`Ledger`]. The clients' messages tell it which requests were sent.
 //!
-//! Two of the documented exceptions can occur in a run. Each order that needs one is counted as an [`Excuse`].
+//! Two of the documented exceptions can occur in a run. Each order that needs one is counted as an `Excuse`.
 
 mod bills;
 mod limits;
