@@ -60,6 +60,10 @@ impl Cluster for Node {
         self.member().is_some_and(|member| member.is_starting())
     }
 
+    fn is_up_to_date(&self) -> bool {
+        self.member().is_some_and(|member| member.is_up_to_date())
+    }
+
     fn is_responsive(&self, node: NodeId) -> bool {
         self.member.get().is_none_or(|member| member.fitness().is_responsive(node))
     }

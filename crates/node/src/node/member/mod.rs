@@ -277,6 +277,11 @@ impl RunningMember {
         !self.is_current.load(Ordering::Relaxed) && self.started.elapsed() < caps::CONFIRM_TIMEOUT
     }
 
+    /// Returns whether the control state is known to lack no change but the most recent ones.
+    pub(super) fn is_up_to_date(&self) -> bool {
+        self.control.is_up_to_date()
+    }
+
     /// Sends a call to another member, through a third one if the link is broken.
     pub(super) fn call(
         &self,

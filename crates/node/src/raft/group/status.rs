@@ -1,9 +1,11 @@
 //! Reports the status of a group's replica.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftStateMachine;
+use openraft_rt::Instant as _;
 use quorate_core::{Index, NodeId, Term};
 
 use super::Group;
@@ -43,6 +45,22 @@ impl<M> Group<M>
 where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotHandle>,
 {
+    /// Returns whether this replica has applied all that its group had committed an election timeout ago. It asks no
+    /// other node: a leader goes by its lease, and a follower by its leader's last heartbeat.
+    pub(crate) fn is_up_to_date(&self) -> bool {
+        let leadership = *self.leadership.borrow();
+        if leadership.is_self {
+            return self.has_lease(leadership.term);
+        }
+        let timeout = Duration::from_millis(self.raft.config().election_timeout_max);
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let has_contact = metrics.last_leader_contact.is_some_and(|at| at.elapsed() < timeout);
+        // A new leader knows what is committed only once an entry of its own term is.
+        let committed = metrics.cluster_committed.filter(|id| id.leader_id.term == metrics.current_term);
+        has_contact && committed.is_some() && metrics.last_applied >= committed
+    }
+
     /// Returns the status of this replica.
     pub fn status(&self) -> GroupStatus {
         let leadership = *self.leadership.borrow();

@@ -19,6 +19,15 @@ use crate::caps;
 const UNCONFIRMED: &str = "cannot confirm that the credentials are not revoked, because this node has no contact with a \
     majority of the control group; nothing was changed: retry, or ask another node";
 
+/// Returns the error that a node with a stale control state gives in place of `refusal`, which a newer state may lift.
+pub(crate) fn unconfirmed(refusal: &Status) -> Status {
+    Status::unavailable(format!(
+        "this node has no contact with a majority of the control group, or lags behind it, so it may lack recent \
+         changes; nothing was changed: retry, or ask another node (by its own state: {})",
+        refusal.message()
+    ))
+}
+
 /// Prepares a read: tries for up to `limit` to catch up, so that the caller reads what it wrote through another node.
 /// Fails only if that shows the caller to be revoked.
 pub(crate) async fn before_read(cluster: &dyn Cluster, access: &Access, limit: Duration) -> Result<(), Status> {

@@ -30,6 +30,10 @@ pub trait Cluster: Send + Sync + 'static {
     fn is_starting(&self) -> bool {
         false
     }
+    /// Returns false if this node's control state may lack changes that are older than an election timeout.
+    fn is_up_to_date(&self) -> bool {
+        true
+    }
     /// Returns false if calls to `node` are known to fail or to be late.
     fn is_responsive(&self, _node: NodeId) -> bool {
         true

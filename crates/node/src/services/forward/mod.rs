@@ -149,7 +149,8 @@ impl Forwarder {
 
 impl ServiceCall {
     /// Returns what `validate` makes of the control state. Before it fails, it waits briefly for a newer state: the
-    /// caller may just have applied a policy or upgraded the cluster through another node.
+    /// caller may just have applied a policy or upgraded the cluster through another node. If this node's state may be
+    /// stale, the error is `UNAVAILABLE`, so that the caller asks another node.
     pub(super) async fn validated<T>(
         &mut self,
         validate: impl Fn(&ControlState) -> Result<T, Status>,
@@ -160,8 +161,10 @@ impl ServiceCall {
             Ok(valid) => return Ok(valid),
             Err(problem) => problem,
         };
-        while Instant::now() + caps::ADMIN_RETRY_DELAY <= give_up {
-            tokio::time::sleep(caps::ADMIN_RETRY_DELAY).await;
+        let mut was_up_to_date = false;
+        loop {
+            // This is read before the state, so that it holds for that state.
+            was_up_to_date |= self.forwarder.cluster.is_up_to_date();
             if let Some(newer) = self.forwarder.cluster.state().filter(|newer| !Arc::ptr_eq(newer, &self.state)) {
                 self.state = newer;
                 problem = match validate(&self.state) {
@@ -169,12 +172,16 @@ impl ServiceCall {
                     Err(problem) => problem,
                 };
             }
+            if Instant::now() + caps::ADMIN_RETRY_DELAY > give_up {
+                break;
+            }
+            tokio::time::sleep(caps::ADMIN_RETRY_DELAY).await;
         }
         // A node that replays the control log from before its own admission knows only an earlier version and policies.
         if self.forwarder.cluster.me().is_some_and(|me| me > self.state.last_node) {
             return Err(Status::unavailable(JOINING));
         }
-        Err(problem)
+        Err(if was_up_to_date { problem } else { catch_up::unconfirmed(&problem) })
     }
 
     /// Replaces the call's control state by the newest, so that a caller reads its own changes of the policies.

@@ -183,8 +183,8 @@ impl ServiceCall {
 
     /// Fails if the cluster's version is too low for `feature`.
     pub(super) async fn require(&mut self, feature: Feature) -> Result<(), Status> {
-        let allowed = self.validated(|state| require_feature(state, feature)).await;
-        allowed.map_err(|status| refused(trailers::UNSUPPORTED, status.message()))
+        let unsupported = |status: Status| refused(trailers::UNSUPPORTED, status.message());
+        self.validated(|state| require_feature(state, feature).map_err(unsupported)).await
     }
 
     /// Returns the record that lets `grant` be corrected once for each `purpose`, until `until`. A second correction

@@ -58,6 +58,8 @@ pub(super) struct World {
     now: Stamp,
     /// The amount by which the clock of the node that takes the calls is ahead.
     pub(super) clock_error_us: i64,
+    /// Whether the node that takes the calls has lost contact with the control group.
+    pub(super) is_stale: bool,
     network: Network,
 }
 
@@ -91,6 +93,7 @@ impl MemoryCluster {
             index: 2,
             now,
             clock_error_us: 0,
+            is_stale: false,
             network: Box::new(|_, _| PROMPT),
         };
         MemoryCluster(Arc::new(Mutex::new(world)))
@@ -293,6 +296,10 @@ impl Cluster for MemoryCluster {
 
     fn state(&self) -> Option<Arc<ControlState>> {
         Some(Arc::clone(&self.world().state))
+    }
+
+    fn is_up_to_date(&self) -> bool {
+        !self.world().is_stale
     }
 
     fn now(&self) -> Stamp {

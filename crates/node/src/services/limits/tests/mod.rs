@@ -12,6 +12,7 @@ mod multi_shard;
 mod refund_check;
 mod replays;
 mod requests;
+mod stale;
 mod totals;
 
 use quorate_proto::trailers;
