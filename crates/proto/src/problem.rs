@@ -16,7 +16,12 @@ pub const TLS_REFUSED: &str = "tls_refused";
 impl NodeProblem {
     /// Creates a problem. `summary` must not contain `"; "`, at which released tools split the text form.
     pub fn new(code: &str, summary: impl Into<String>, remedy: &str) -> NodeProblem {
-        NodeProblem { code: code.to_owned(), summary: summary.into(), remedy: remedy.to_owned() }
+        NodeProblem {
+            code: code.to_owned(),
+            summary: summary.into(),
+            remedy: remedy.to_owned(),
+            principal: String::new(),
+        }
     }
 }
 

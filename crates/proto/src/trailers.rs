@@ -31,6 +31,10 @@ pub const SUPERSEDED: &str = "superseded";
 /// The response header, with the value `true`, of an answer that was stored for an earlier call.
 pub const REPLAYED: &str = "quorate-replayed";
 
+/// The response header, with the value `true`, of a read that may lack recent changes, because the node could not catch
+/// up with the control group. Another node may have a newer answer.
+pub const STALE: &str = "quorate-stale";
+
 /// The response header, with the value `true`, of a cluster that serves request IDs.
 pub const REQUEST_IDS: &str = "quorate-request-ids";
 

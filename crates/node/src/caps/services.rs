@@ -11,6 +11,14 @@ use super::transport::{LINK_PING_INTERVAL, LINK_PING_TIMEOUT};
 pub const FRAMES_IN_FLIGHT: usize = 1024;
 /// Default and maximum timeout of a frame.
 pub const FRAME_TIMEOUT: Micros = Micros(30_000_000);
+/// Number of recent seconds for which a node remembers whether it has met its callers' deadlines.
+pub(crate) const DEADLINE_WINDOW_SECONDS: i64 = 30;
+/// A second is bad if at least this percentage of its commands miss their deadlines.
+pub(crate) const MISSED_DEADLINES_PERCENT: u64 = 10;
+/// A node reports missed deadlines after this many bad seconds in the window, until this many good ones in a row.
+pub(crate) const MISSED_DEADLINES_SECONDS: usize = 5;
+/// A commit waits for about this many turns of the nodes' schedulers.
+pub(crate) const SCHEDULER_TURNS_PER_COMMIT: u32 = 4;
 /// Default and maximum timeout of a unary `Check` call.
 pub const UNARY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Topology changes within this time are sent to subscribers as one update.

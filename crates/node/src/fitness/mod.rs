@@ -231,6 +231,11 @@ impl Fitness {
         &self.own
     }
 
+    /// Returns what the peers that respond have last told this node.
+    pub(crate) fn peer_observations(&self) -> impl Iterator<Item = &Observations> {
+        self.peers.values().filter_map(Peer::observations)
+    }
+
     /// Returns the reason why the node is unfit to lead, if it is.
     pub(crate) fn problem(&self) -> Option<NodeProblem> {
         self.symptom.map(Symptom::problem)
@@ -263,6 +268,12 @@ impl Fitness {
     /// Returns false if calls to `node` are known to fail or to be late.
     pub(crate) fn is_responsive(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_none_or(|peer| peer.detour.is_some() || !(peer.has_missed_probe || peer.is_unstable()))
+    }
+
+    /// Returns the peers that this node cannot reach directly. The status reports them, for the test of who is left.
+    pub(crate) fn broken_links(&self) -> Vec<NodeId> {
+        let broken = self.peers.iter().filter(|(_, peer)| peer.round_trips.usual() >= caps::PROBE_TIMEOUT);
+        broken.map(|(node, _)| *node).collect()
     }
 
     pub(crate) fn status(&self, now: Instant) -> v1::NodeFitness {

@@ -6,11 +6,13 @@
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
-use quorate_core::{Answer, CommandResult, PolicyId, PolicySet};
+use quorate_core::{Answer, CommandResult, Micros, PolicyId, PolicySet};
 
+use super::deadlines::{DeadlineWindow, Misses, Outcome};
 use super::per_policy::PerPolicy;
 use crate::clock::{Clock, Monotonic};
 use crate::mutex::locked;
@@ -49,7 +51,7 @@ pub(crate) struct TotalLatency {
 #[derive(Debug)]
 pub(crate) struct DecisionLatency {
     clock: Arc<dyn Clock>,
-    counts: Mutex<(TotalLatency, PerPolicy<Buckets>)>,
+    counts: Mutex<(TotalLatency, PerPolicy<Buckets>, DeadlineWindow)>,
 }
 
 /// Measures the latency of one frame.
@@ -58,6 +60,8 @@ pub(crate) struct DecisionTimer {
     latency: Arc<DecisionLatency>,
     arrived: Monotonic,
     in_force: Arc<PolicySet>,
+    /// The frame's number of commands and its timeout, if it has callers who wait.
+    callers: Option<(u64, Micros)>,
 }
 
 impl DecisionLatency {
@@ -67,11 +71,21 @@ impl DecisionLatency {
 
     /// Starts to time a frame for a shard whose policies are `in_force`.
     pub(crate) fn start(self: &Arc<Self>, arrived: Monotonic, in_force: Arc<PolicySet>) -> DecisionTimer {
-        DecisionTimer { latency: Arc::clone(self), arrived, in_force }
+        DecisionTimer { latency: Arc::clone(self), arrived, in_force, callers: None }
     }
 
     pub(crate) fn total(&self) -> TotalLatency {
         locked(&self.counts).0
+    }
+
+    /// Returns the deadlines that this node keeps missing, if it does.
+    pub(crate) fn lasting_misses(&self) -> Option<Misses> {
+        locked(&self.counts).2.lasting_misses(self.clock.monotonic())
+    }
+
+    /// Returns the deadline that recent callers usually had.
+    pub(crate) fn usual_deadline(&self) -> Option<Duration> {
+        locked(&self.counts).2.usual_deadline(self.clock.monotonic())
     }
 
     /// Returns a copy of each policy's buckets, sorted by policy ID.
@@ -81,11 +95,35 @@ impl DecisionLatency {
 }
 
 impl DecisionTimer {
+    /// Also records whether the frame's `commands` are answered within `timeout`.
+    pub(crate) fn with_deadline(self, commands: usize, timeout: Micros) -> DecisionTimer {
+        DecisionTimer { callers: Some((commands as u64, timeout)), ..self }
+    }
+
+    fn outcome(&self, now: Monotonic, is_shed: bool) -> Option<Outcome> {
+        let (commands, timeout) = self.callers?;
+        let deadline = Duration::from_micros(timeout.0.unsigned_abs());
+        Some(Outcome { commands, deadline, is_missed: is_shed || now.since(self.arrived) > timeout })
+    }
+
+    /// Records a frame that has failed. It counts only if it was shed or is late: otherwise its callers can still be
+    /// answered by a resend.
+    pub(crate) fn fail(self, is_shed: bool) {
+        let now = self.latency.clock.monotonic();
+        if let Some(outcome) = self.outcome(now, is_shed).filter(|outcome| outcome.is_missed) {
+            locked(&self.latency.counts).2.record(outcome, now);
+        }
+    }
+
     /// Records the time until now for each decision in `answers`.
     pub(crate) fn stop(self, answers: &[CommandResult]) {
-        let elapsed_us = self.latency.clock.monotonic().since(self.arrived).0.unsigned_abs();
+        let now = self.latency.clock.monotonic();
+        let elapsed_us = now.since(self.arrived).0.unsigned_abs();
         let bucket = BOUNDS_US.partition_point(|bound| *bound < elapsed_us);
-        let (total, by_policy) = &mut *locked(&self.latency.counts);
+        let (total, by_policy, deadlines) = &mut *locked(&self.latency.counts);
+        if let Some(outcome) = self.outcome(now, false) {
+            deadlines.record(outcome, now);
+        }
         for result in answers {
             let Answer::Decision(decision) = &result.answer else { continue };
             total.buckets.0[bucket] += 1;

@@ -13,6 +13,7 @@
 mod activity;
 mod compat;
 mod counters;
+mod deadlines;
 mod escrow;
 mod format;
 mod latency;
@@ -27,6 +28,7 @@ mod tests;
 pub(crate) use activity::activity;
 pub use compat::*;
 pub use counters::{DurationHistogram, Refusals, ShardMetrics};
+pub(crate) use deadlines::Misses;
 pub(crate) use escrow::Wait;
 pub(crate) use format::{Format, to_prometheus};
 pub(crate) use latency::{DecisionLatency, DecisionTimer};

@@ -206,6 +206,9 @@ fn register_member_metrics(registry: &mut Registry, member: &MemberReading) {
     registry.register("splitting", splitting, gauge(status.splitting.into()));
     let warnings = "Number of problems on this node that need an operator; `quorate cluster health` lists them";
     registry.register("warnings", warnings, gauge(status.warnings.len() as u64));
+    let codes = std::collections::BTreeSet::from_iter(status.advice_details.iter().map(|advice| &advice.code));
+    let advice = Series(codes.into_iter().map(|code| (vec![("code", code.clone())], gauge(1))).collect());
+    registry.register("advice", "1 for each kind of advice that this node gives in `quorate cluster health`", advice);
     let fitness = status.fitness.unwrap_or_default();
     let unfit =
         "1 if this node does so much worse than its peers that it gives up its leaderships, other than by distance";

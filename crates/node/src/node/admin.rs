@@ -33,6 +33,21 @@ impl Node {
         let entry = v1::AuditEntry { principal: "rebalancer".to_owned(), ..entry };
         audit::commit_audited(self, command, &entry, true, Instant::now() + caps::FORWARD_TIMEOUT).await.map(drop)
     }
+
+    /// Adds to a member's `status` the advice that needs more than the member's own state.
+    pub(super) fn add_advice(&self, status: &mut v1::NodeStatus) {
+        let others = [
+            self.advice_on_deadlines(),
+            self.advice_on_repair(),
+            self.advice_on_shortage(),
+            self.advice_on_leader_zone(),
+        ];
+        for advice in self.advice_on_shards().into_iter().chain(others.into_iter().flatten()) {
+            status.advice.push(advice.to_string());
+            status.advice_details.push(advice);
+        }
+        self.report_security(status);
+    }
 }
 
 #[tonic::async_trait]
@@ -115,15 +130,13 @@ impl Cluster for Node {
             old_clients: Some(self.subscribers.old_clients()),
             uptime_us: self.env.clock.monotonic().since(self.started).0 as u64,
             crash_id: self.member().filter(|member| member.has_crashed()).map(|_| self.process),
+            broken_links: self.member().map_or_else(Vec::new, |member| member.broken_links()),
+            sync_us: self.member().map_or(0, |member| member.sync_latency().as_micros() as u64),
+            deadline_us: self.ingress.latency().usual_deadline().unwrap_or_default().as_micros() as u64,
             false_positives: self.reports.counts().into_iter().collect(),
             ..self.member().map(|member| member.status()).unwrap_or_default()
         };
-        let on_placement = [self.advice_on_repair(), self.advice_on_shortage(), self.advice_on_leader_zone()];
-        for advice in self.advice_on_shards().into_iter().chain(on_placement.into_iter().flatten()) {
-            status.advice.push(advice.to_string());
-            status.advice_details.push(advice);
-        }
-        self.report_security(&mut status);
+        self.add_advice(&mut status);
         status
     }
 

@@ -34,6 +34,7 @@ mod assignment;
 mod bootstrap;
 mod candidate;
 mod compat;
+mod deadlines;
 mod disk_guard;
 mod environment;
 mod failure;
@@ -58,7 +59,7 @@ mod upgrade;
 mod watchdog;
 
 use std::future::Future;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, OnceLock, Weak};
 
 use quorate_proto::v1;
@@ -109,6 +110,8 @@ pub struct Node {
     leader_zone: Option<String>,
     /// The latest load, if the process measures it.
     load_percent: AtomicU32,
+    /// Whether the last status had advice on missed deadlines.
+    misses_deadlines: AtomicBool,
     /// The `repair_after_ms` setting.
     repair_after: Option<std::time::Duration>,
     /// The reason why the last rebalancing round of this node could not repair a shard.
@@ -176,6 +179,7 @@ impl Node {
             reading.status.cluster_version = member.state().cluster_version;
             reading.status.old_clients = Some(self.subscribers.old_clients());
             reading.status.false_positives = self.reports.counts().into_iter().collect();
+            self.add_advice(&mut reading.status);
             reading
         });
         Reading { refusals: self.ingress.refusals().counts(), member }

@@ -77,6 +77,7 @@ impl Node {
             leader_zone,
             shortage: Default::default(),
             load_percent: Default::default(),
+            misses_deadlines: Default::default(),
             repair_obstacle: Default::default(),
             gate: serving::gate(me, &tls),
             tls,

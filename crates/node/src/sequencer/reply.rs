@@ -66,7 +66,7 @@ impl ReplySlot {
         self
     }
 
-    /// Stops `timer` if the frame is answered.
+    /// Stops `timer` when the frame is answered or fails.
     pub(crate) fn timed(mut self, timer: DecisionTimer) -> ReplySlot {
         self.timer = Some(AssertUnwindSafe(timer));
         self
@@ -84,7 +84,12 @@ impl ReplySlot {
     /// Sends the reply. On success, the stored early answers are merged in by position.
     pub fn reply(mut self, outcome: Result<Vec<CommandResult>, Failure>) {
         let early_answers = std::mem::take(&mut self.early_answers);
-        let (keys, timer) = (self.keys.take(), self.timer.take());
+        let (keys, mut timer) = (self.keys.take(), self.timer.take());
+        if let Err(failure) = outcome
+            && let Some(AssertUnwindSafe(timer)) = timer.take()
+        {
+            timer.fail(matches!(failure, Failure::Overloaded | Failure::Deadline));
+        }
         self.send(outcome.map(|mut answers| {
             if !early_answers.is_empty() {
                 answers.extend(early_answers);

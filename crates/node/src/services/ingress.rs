@@ -325,7 +325,7 @@ impl Ingress {
             return Ok(());
         }
         let reply = reply.counting(keys.finish(frame, &policies, &self.hot_keys, arrived));
-        let reply = reply.timed(self.latency.start(arrived, applied));
+        let reply = reply.timed(self.latency.start(arrived, applied).with_deadline(group.commands.len(), timeout));
         let first = head.first || head.frame.is_none();
         handle.sequencer.enqueue(QueuedFrame { group, from, arrived, deadline, first, reply });
         Ok(())

@@ -2444,6 +2444,15 @@ pub struct NodeStatus {
     /// sent or relayed this status.
     #[prost(uint64, optional, tag = "37")]
     pub decisions: ::core::option::Option<u64>,
+    /// The peers that the node cannot reach directly, because they are down or the link to them is broken.
+    #[prost(uint64, repeated, tag = "38")]
+    pub broken_links: ::prost::alloc::vec::Vec<u64>,
+    /// The time that a sync of the node's log takes: the shortest of the recent ones. 0 if it is not known.
+    #[prost(uint64, tag = "39")]
+    pub sync_us: u64,
+    /// The usual deadline of the checks that the node has recently decided, or 0 if there were none.
+    #[prost(uint64, tag = "40")]
+    pub deadline_us: u64,
 }
 /// The result of comparing a node with its peers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2725,6 +2734,9 @@ pub struct NodeProblem {
     /// The steps that the operator should take. Empty if none are needed.
     #[prost(string, tag = "3")]
     pub remedy: ::prost::alloc::string::String,
+    /// The principal that the advice is about, such as `token:shop`, or `*` for several. Empty for any other problem.
+    #[prost(string, tag = "4")]
+    pub principal: ::prost::alloc::string::String,
 }
 /// The status of one Raft group.
 #[derive(Clone, PartialEq, ::prost::Message)]

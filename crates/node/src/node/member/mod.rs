@@ -282,6 +282,16 @@ impl RunningMember {
         self.control.is_up_to_date()
     }
 
+    /// Returns the time that a sync of the log takes, apart from single stalls.
+    pub(super) fn sync_latency(&self) -> std::time::Duration {
+        self.log.sustained_sync_latency()
+    }
+
+    /// Returns the IDs of the peers that this node cannot reach directly.
+    pub(super) fn broken_links(&self) -> Vec<u64> {
+        self.fitness().broken_links().into_iter().map(|peer| peer.0).collect()
+    }
+
     /// Sends a call to another member, through a third one if the link is broken.
     pub(super) fn call(
         &self,

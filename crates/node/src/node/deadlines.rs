@@ -1,0 +1,158 @@
+//! Tells the operator that callers get no answers in time from this node, and the likely cause.
+//!
+//! Fitness compares a node with its peers, so it says nothing if all are slow. This compares the same measurements with
+//! the callers' deadlines. The result is advice: it moves no leader, and leaves health's exit code alone.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate_proto::v1::{NodeProblem, Observations};
+
+use super::Node;
+use crate::caps;
+use crate::metrics::Misses;
+
+/// The delays that a commit of this node meets.
+#[derive(Clone, Copy, Debug, Default)]
+struct Delays {
+    /// The time within which a majority syncs.
+    sync: Duration,
+    /// The round trip to a majority.
+    round_trip: Duration,
+    /// The time for which this node, or a majority, waits to run.
+    scheduling: Duration,
+    load_percent: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Disk,
+    Cpu,
+    Network,
+    Load,
+}
+
+/// Returns the value that a majority of the nodes does not exceed.
+fn of_majority(micros: impl Iterator<Item = u64>) -> Duration {
+    let mut micros = Vec::from_iter(micros);
+    micros.sort_unstable();
+    Duration::from_micros(micros.get(micros.len() / 2).copied().unwrap_or_default())
+}
+
+impl Delays {
+    fn of(own: &Observations, peers: &[&Observations], load_percent: u32) -> Delays {
+        let all = || peers.iter().chain([&own]);
+        let scheduling = of_majority(all().map(|node| node.timer_delay_us));
+        Delays {
+            sync: of_majority(all().map(|node| node.sync_us)),
+            round_trip: of_majority(own.links.iter().map(|link| link.usual_us).chain([0])),
+            scheduling: scheduling.max(Duration::from_micros(own.timer_delay_us)),
+            load_percent,
+        }
+    }
+
+    /// Returns the largest part of a commit's latency. If no part explains a missed `deadline`, checks wait in queues.
+    fn cause(&self, deadline: Duration) -> Cause {
+        if self.load_percent >= caps::SATURATED_PERCENT && self.sync < deadline {
+            return Cause::Load;
+        }
+        // A check waits for the commit before its own, and for several turns of the scheduler, as a probe does.
+        let cpu = self.scheduling * caps::SCHEDULER_TURNS_PER_COMMIT;
+        let network = self.round_trip.saturating_sub(cpu);
+        let parts = [(2 * self.sync, Cause::Disk), (2 * network, Cause::Network), (cpu, Cause::Cpu)];
+        let largest = parts.into_iter().max_by_key(|(delay, _)| *delay);
+        largest.filter(|(delay, _)| *delay >= deadline / 2).map_or(Cause::Load, |(_, cause)| cause)
+    }
+
+    fn advice(&self, misses: Misses) -> NodeProblem {
+        let (code, cause, remedy) = match self.cause(misses.deadline) {
+            Cause::Disk => (
+                "deadlines_missed_disk",
+                format!("the disks take {} ms for a sync", self.sync.as_millis()),
+                "check what else uses the disks and whether they are throttled, use faster ones, or raise the deadline",
+            ),
+            Cause::Cpu => (
+                "deadlines_missed_cpu",
+                format!("the nodes often wait {} ms for a CPU", self.scheduling.as_millis()),
+                "check their CPU limits, swapping, and what else runs on their machines",
+            ),
+            Cause::Network => (
+                "deadlines_missed_network",
+                format!("its round trip to a majority often takes {} ms", self.round_trip.as_millis()),
+                "check the network between the nodes for delay and packet loss, or raise the deadline",
+            ),
+            Cause::Load => (
+                "deadlines_missed_load",
+                "more checks arrive than it can decide in that time".to_owned(),
+                "find the busiest keys with `quorate top`, add nodes or CPUs, or raise the deadline",
+            ),
+        };
+        let Misses { percent, seconds, deadline } = misses;
+        let summary = format!(
+            "{percent}% of its checks in the last {seconds} s got no answer within their deadline of about {} ms, \
+             probably because {cause}",
+            deadline.as_micros().div_ceil(1_000)
+        );
+        NodeProblem::new(code, summary, remedy)
+    }
+}
+
+impl Node {
+    /// Returns advice while this node keeps missing its callers' deadlines, and logs when that starts and ends. The
+    /// control group's leader asks for the status regularly.
+    pub(super) fn advice_on_deadlines(&self) -> Option<NodeProblem> {
+        let member = self.member()?;
+        let advice = self.ingress.latency().lasting_misses().map(|misses| {
+            let fitness = member.fitness();
+            let peers = Vec::from_iter(fitness.peer_observations());
+            Delays::of(fitness.observations(), &peers, self.load_percent.load(Ordering::Relaxed)).advice(misses)
+        });
+        match (&advice, self.misses_deadlines.swap(advice.is_some(), Ordering::Relaxed)) {
+            (Some(advice), false) => tracing::warn!(code = advice.code, "this node misses deadlines: {advice}"),
+            (None, true) => tracing::info!("this node no longer misses deadlines"),
+            _ => {}
+        }
+        advice
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::v1::LinkObservation;
+
+    use super::*;
+
+    /// Returns the advice of the first of three nodes, given each one's sync and timer delay, and its two round trips.
+    fn advice(syncs_ms: [u64; 3], timers_ms: [u64; 3], round_trips_ms: [u64; 2], load_percent: u32) -> NodeProblem {
+        let links = round_trips_ms.map(|ms| LinkObservation { usual_us: ms * 1_000, ..Default::default() });
+        let [own, second, third] = [0, 1, 2].map(|at| Observations {
+            sync_us: syncs_ms[at] * 1_000,
+            timer_delay_us: timers_ms[at] * 1_000,
+            links: links.to_vec(),
+            ..Observations::default()
+        });
+        let misses = Misses { percent: 100, seconds: 12, deadline: Duration::from_micros(49_700) };
+        Delays::of(&own, &[&second, &third], load_percent).advice(misses)
+    }
+
+    #[test]
+    fn advice_names_the_delay_that_a_majority_cannot_avoid() {
+        for (advice, cause) in [
+            (advice([60, 60, 60], [1; 3], [1, 1], 5), "disk"),
+            (advice([1, 60, 60], [1; 3], [1, 1], 5), "disk"),
+            (advice([60, 60, 60], [1; 3], [1, 1], 100), "disk"),
+            (advice([1, 1, 900], [1; 3], [80, 80], 5), "network"),
+            (advice([2, 2, 2], [40, 1, 1], [90, 90], 5), "cpu"),
+            (advice([2, 2, 2], [1, 40, 40], [90, 90], 5), "cpu"),
+            (advice([2, 2, 2], [40, 1, 1], [90, 90], 100), "load"),
+            (advice([2, 2, 900], [1; 3], [1, 1_000], 5), "load"),
+        ] {
+            assert_eq!(advice.code, format!("deadlines_missed_{cause}"), "{advice}");
+        }
+        assert_eq!(
+            advice([60; 3], [1; 3], [1, 1], 5).summary,
+            "100% of its checks in the last 12 s got no answer within their deadline of about 50 ms, probably because \
+             the disks take 60 ms for a sync"
+        );
+    }
+}
