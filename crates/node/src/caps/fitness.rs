@@ -19,6 +19,8 @@ pub(crate) const SYMPTOM_DELAY: Duration = Duration::from_millis(1_500);
 /// A delay stands out if it exceeds this multiple of the peers' delay, plus [`OUTLIER_MARGIN`].
 pub(crate) const OUTLIER_FACTOR: u32 = 3;
 pub(crate) const OUTLIER_MARGIN: Duration = Duration::from_millis(30);
+/// One leader is faster than another if its checks take this much less time.
+pub(crate) const LATENCY_MARGIN: Duration = Duration::from_millis(15);
 /// A link counts as broken if the way through a third node is faster by this much.
 pub(crate) const DETOUR_MARGIN: Duration = Duration::from_millis(100);
 /// A node that uses this percentage of the CPU time that its peers may use is busy, not starved.

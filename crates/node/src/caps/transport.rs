@@ -44,6 +44,8 @@ pub const APPENDS_IN_FLIGHT: usize = 16;
 /// Urgent calls queue behind these in the same stream, so this much must be sendable in a fraction of an election
 /// timeout. The receiver also holds about this much of timed-out calls for groups that are not processing them.
 pub const APPEND_BYTES: u32 = 4 << 20;
+/// A link is busy with a backlog while this many of [`APPEND_BYTES`] are in flight.
+pub(crate) const BACKLOG_BYTES: u32 = 256 << 10;
 /// An `AppendEntries` call up to this size is sent even if its caller has stopped waiting, because a late heartbeat is
 /// still useful to the follower.
 pub const SMALL_APPEND_BYTES: usize = 1 << 10;
@@ -51,7 +53,7 @@ pub const SMALL_APPEND_BYTES: usize = 1 << 10;
 pub const APPEND_ENTRIES: u64 = 512;
 /// The commit index sent to a shard's followers advances once per this many entries.
 pub const COMMIT_UPDATE_ENTRIES: u64 = 8;
-/// Timeout for sending a whole snapshot to another node.
+/// Timeout for another node to take the next block of a snapshot, or to install it after the last.
 pub const SNAPSHOT_TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for the next block of a snapshot transfer. Pings cannot replace it: a node with a hung disk still answers
 /// them.

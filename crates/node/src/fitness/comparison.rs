@@ -3,12 +3,12 @@
 //! Invariant: a delay is a symptom only if a majority of the nodes is known to do much better. So a slow network, slow
 //! disks or overload that affect all nodes make none of them unfit.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_core::NodeId;
-use quorate_proto::v1::{LinkObservation, Observations};
+use quorate_proto::v1::LinkObservation;
 
+use super::measurements::{Measurements, met_by, shortest_us};
 use super::symptom::Symptom;
 use crate::caps;
 
@@ -22,8 +22,7 @@ pub(super) enum Load {
 
 pub(super) struct Comparison<'a> {
     pub(super) me: NodeId,
-    /// The recent observations of this node, and of the peers that have sent any.
-    pub(super) nodes: BTreeMap<NodeId, &'a Observations>,
+    pub(super) measurements: &'a Measurements,
     /// The number of nodes, including those without observations.
     pub(super) count: usize,
     /// Whether this node's network has been found unstable. Rarer delays then suffice, so that the symptom is steady.
@@ -32,13 +31,6 @@ pub(super) struct Comparison<'a> {
 
 pub(super) fn stands_out(own: Duration, peers: Duration) -> bool {
     own > peers.saturating_mul(caps::OUTLIER_FACTOR).saturating_add(caps::OUTLIER_MARGIN)
-}
-
-/// Returns the shortest delay that `count` of `delays` do not exceed.
-fn met_by(count: usize, delays: impl Iterator<Item = Duration>) -> Option<Duration> {
-    let mut delays = Vec::from_iter(delays);
-    delays.sort_unstable();
-    delays.get(count.checked_sub(1)?).copied()
 }
 
 fn worst_jitter_us(link: &LinkObservation) -> u64 {
@@ -70,35 +62,24 @@ impl Comparison<'_> {
         if self.is_outlier(jitter.saturating_sub(explained), unsteadiness) {
             return Some(Symptom::Unstable(jitter));
         }
-        for link in &self.nodes[&self.me].links {
-            if let Some(via) = self.detour(NodeId(link.peer)) {
-                return Some(Symptom::BrokenLink { peer: NodeId(link.peer), via });
-            }
-        }
-        if self.is_outlier(sync, |node| Some(Duration::from_micros(self.nodes[&node].sync_us))) {
+        if self.is_outlier(sync, |node| Some(Duration::from_micros(self.measurements.of(node)?.sync_us))) {
             return Some(Symptom::SlowDisk(sync));
         }
         let distance = self.distance(self.me)?;
-        self.is_distant(distance.saturating_sub(explained)).then_some(Symptom::Distant(distance))
+        let is_distant = self.is_outlier(distance.saturating_sub(explained), |node| self.distance(node));
+        is_distant.then_some(Symptom::Distant(distance))
     }
 
     /// Returns a node through which `peer` is always much nearer than it usually is by the direct link.
     pub(super) fn detour(&self, peer: NodeId) -> Option<NodeId> {
-        let longest = self.link(self.me, peer, |link| link.usual_us)?.checked_sub(caps::DETOUR_MARGIN)?;
-        let worst = |from, to| self.link(from, to, |link| link.worst_us);
+        let longest = self.measurements.link(self.me, peer, |link| link.usual_us)?.checked_sub(caps::DETOUR_MARGIN)?;
+        let worst = |from, to| self.measurements.link(from, to, |link| link.worst_us);
         // If all links of `peer` lose packets, one of them is only lucky.
-        let is_steady = |via| self.link(via, peer, worst_jitter_us).is_some_and(|jitter| jitter < caps::DETOUR_MARGIN);
+        let is_steady =
+            |via| self.measurements.link(via, peer, worst_jitter_us).is_some_and(|jitter| jitter < caps::DETOUR_MARGIN);
         let thirds = self.peers().filter(|via| *via != peer && is_steady(*via));
         let (length, via) = thirds.filter_map(|via| Some((worst(self.me, via)? + worst(via, peer)?, via))).min()?;
         (length * 2 < longest).then_some(via)
-    }
-
-    fn is_distant(&self, distance: Duration) -> bool {
-        let is_in_zone = |node: &NodeId| self.nodes[node].is_in_leader_zone;
-        // The callers are in the leader zone, so a node there only gives way to another one there.
-        let mut rivals = self.peers().filter(is_in_zone).filter_map(|node| self.distance(node));
-        self.is_outlier(distance, |node| self.distance(node))
-            && (!is_in_zone(&self.me) || rivals.any(|rival| stands_out(distance, rival)))
     }
 
     fn is_outlier(&self, own: Duration, of_peer: impl Fn(NodeId) -> Option<Duration>) -> bool {
@@ -107,11 +88,11 @@ impl Comparison<'_> {
     }
 
     fn peers(&self) -> impl Iterator<Item = NodeId> {
-        self.nodes.keys().copied().filter(|node| *node != self.me)
+        self.measurements.nodes().filter(|node| *node != self.me)
     }
 
     fn timer_delay(&self, node: NodeId) -> Duration {
-        Duration::from_micros(self.nodes[&node].timer_delay_us)
+        Duration::from_micros(self.measurements.of(node).map_or(0, |node| node.timer_delay_us))
     }
 
     fn jitter(&self, node: NodeId) -> Option<Duration> {
@@ -119,22 +100,14 @@ impl Comparison<'_> {
     }
 
     fn distance(&self, node: NodeId) -> Option<Duration> {
-        // A broken link is long, not short.
-        self.to_majority(node, |link| if link.best_us == 0 { link.usual_us } else { link.best_us })
+        self.to_majority(node, shortest_us)
     }
 
     /// Returns the `measure` within which `node` reaches enough nodes to form a majority with them.
     fn to_majority(&self, node: NodeId, measure: fn(&LinkObservation) -> u64) -> Option<Duration> {
-        met_by(self.count / 2, self.nodes.keys().filter_map(|other| self.link(node, *other, measure)))
-    }
-
-    /// Returns the larger of the two ends' values for a link. What one end has seen of the other's previous process
-    /// does not count.
-    fn link(&self, a: NodeId, b: NodeId, measure: fn(&LinkObservation) -> u64) -> Option<Duration> {
-        let seen = |from: NodeId, to: NodeId| {
-            let link = self.nodes.get(&from)?.links.iter().find(|link| link.peer == to.0)?;
-            self.nodes.get(&to).is_none_or(|peer| peer.process == link.process).then(|| measure(link))
-        };
-        seen(a, b).max(seen(b, a)).map(Duration::from_micros)
+        met_by(
+            self.count / 2,
+            self.measurements.nodes().filter_map(|other| self.measurements.link(node, other, measure)),
+        )
     }
 }

@@ -1,5 +1,8 @@
 //! Tests of the judgment, on a model of nodes that probe each other.
 
+use quorate_core::GroupId;
+
+use super::Verdict::{Equal, Needed, Preferred, Worse};
 use super::*;
 
 const fn ms(millis: u64) -> Duration {
@@ -11,6 +14,8 @@ struct Model {
     nodes: Vec<Fitness>,
     rounds: Vec<Round>,
     cpu: Vec<CpuUse>,
+    /// The sender and the receiver of a bulk transfer.
+    transfer: Option<(usize, usize)>,
     now: Instant,
 }
 
@@ -25,6 +30,7 @@ impl Model {
             nodes: (0..count).map(node).collect(),
             rounds: vec![Round::default(); count as usize],
             cpu: vec![CpuUse { used_percent: 1, quota_percent: None, is_saturated: false }; count as usize],
+            transfer: None,
             now: Instant::now(),
         };
         model.run(6, |_, _| Some(1));
@@ -37,8 +43,13 @@ impl Model {
             self.now += caps::PROBE_INTERVAL;
             for from in 0..self.nodes.len() {
                 for to in 0..self.nodes.len() {
+                    if self.transfer == Some((from, to)) {
+                        self.nodes[from].record_transfer(NodeId(to as u64), Some(self.now));
+                    }
                     let (peer, sent) = (NodeId(to as u64), self.nodes[to].observations().clone());
-                    match round_trip([from.min(to), from.max(to)], round) {
+                    // The receiver's probes take a connection of their own.
+                    let is_receiver = self.transfer == Some((to, from));
+                    match if is_receiver { Some(1) } else { round_trip([from.min(to), from.max(to)], round) } {
                         Some(took) => self.nodes[from].record_response(peer, ms(took), Some(sent), self.now),
                         None => self.nodes[from].record_lost_probe(peer),
                     }
@@ -51,7 +62,22 @@ impl Model {
     }
 
     fn codes(&self) -> Vec<String> {
-        self.nodes.iter().map(|node| node.problem().unwrap_or_default().code).collect()
+        self.nodes.iter().map(|node| node.problem().or(node.link_problem()).unwrap_or_default().code).collect()
+    }
+
+    /// Returns the successors of `leader` in a shard on `replicas`, as that node ranks them.
+    fn successors(&self, leader: usize, replicas: &[u64]) -> Vec<(u64, Verdict)> {
+        let replicas = Vec::from_iter(replicas.iter().copied().map(NodeId));
+        let successors = self.nodes[leader].ranking().successors(GroupId(1), NodeId(leader as u64), &replicas);
+        successors.iter().map(|successor| (successor.node.0, successor.verdict)).collect()
+    }
+
+    /// Returns three regions that are 150 ms apart, with the callers beside node 0.
+    fn regions() -> Model {
+        let mut model = Model::new(3);
+        model.rounds[0].is_in_leader_zone = true;
+        model.run(9, |_, _| Some(150));
+        model
     }
 
     fn was_never_unfit(&self, node: usize) -> bool {
@@ -75,7 +101,8 @@ async fn only_the_sick_node_is_unfit() {
     model.rounds[0].delay = ms(90);
     assert_eq!(model.run(4, first_is_lossy).codes(), ["starved", "", ""]);
     assert!(model.nodes[0].delays_callers());
-    assert_eq!(model.nodes[1].successors(), [NodeId(2)]);
+    assert_eq!(model.successors(1, &[0, 1, 2]), [(2, Equal), (0, Worse)]);
+    assert_eq!(model.successors(0, &[0, 1, 2]), [(1, Needed), (2, Needed)]);
     model.rounds[0] = Round { latest_sync: ms(60), ..Round::default() };
     assert_eq!(model.run(6, |_, _| Some(1)).codes(), ["disk_slow", "", ""]);
 }
@@ -121,8 +148,95 @@ async fn both_ends_of_a_broken_link_give_way_to_the_third_node_and_call_through_
     let mut model = Model::new(3);
     assert_eq!(model.run(4, |link, _| (link != [0, 1]).then_some(1)).codes(), ["link_down", "link_down", ""]);
     assert_eq!([1, 2].map(|peer| model.nodes[0].detour(NodeId(peer))), [Some(NodeId(2)), None]);
-    assert_eq!(model.nodes[0].successors(), [NodeId(2)]);
+    assert_eq!(model.successors(0, &[0, 1, 2]), [(2, Needed), (1, Equal)]);
+    assert_eq!(model.successors(2, &[0, 1, 2]), [(0, Worse), (1, Worse)]);
+    assert!(model.nodes[0].gives_way(None) && model.was_never_unfit(0));
     assert_eq!(model.run(6, |_, _| Some(1)).nodes[0].detour(NodeId(1)), None);
+    assert_eq!(model.successors(2, &[0, 1, 2]), [(0, Worse), (1, Worse)], "both ends are on probation");
+}
+
+#[tokio::test]
+async fn calls_take_a_detour_around_a_silent_link_within_a_second_but_not_to_a_silent_node() {
+    for (is_node_silent, detour) in [(false, Some(NodeId(2))), (true, None)] {
+        let mut model = Model::new(3);
+        let is_lost = |link: [usize; 2]| link == [0, 1] || (is_node_silent && link.contains(&1));
+        assert_eq!(model.run(1, |link, _| (!is_lost(link)).then_some(1)).nodes[0].detour(NodeId(1)), detour);
+    }
+}
+
+#[tokio::test]
+async fn firewall_counts_against_its_node_and_only_in_the_shards_that_it_holds() {
+    let mut model = Model::new(5);
+    model.run(15, |[low, high], _| (high != 4 || low == 0 || low == 4).then_some(1));
+    assert_eq!(model.codes(), ["", "", "", "", "link_down"]);
+    assert!((0..4).all(|node| model.was_never_unfit(node) && model.nodes[node].warning().is_none()));
+    assert_eq!(model.successors(1, &[0, 1, 2]), [(0, Equal), (2, Equal)]);
+    assert_eq!(model.successors(1, &[0, 1, 4])[0], (0, Needed));
+}
+
+#[tokio::test]
+async fn follower_that_catches_up_breaks_no_link() {
+    // The probes of the leader are late or lost, and those of the third node share a queue with the entries.
+    for (of_leader, of_third) in [(Some(700), 1), (None, 1), (Some(1), 160)] {
+        let mut model = Model::new(3);
+        model.transfer = Some((0, 2));
+        let round_trip = |link: [usize; 2], _: u64| match link {
+            [0, 2] => of_leader,
+            [1, 2] => Some(of_third),
+            _ => Some(1),
+        };
+        assert_eq!(model.run(20, round_trip).codes(), ["", "", ""]);
+        assert!(model.successors(0, &[0, 1, 2]).iter().all(|(_, verdict)| *verdict <= Equal));
+        model.transfer = None;
+        assert_eq!(model.run(13, round_trip).codes()[2], "link_down", "nothing explains the delay any more");
+    }
+}
+
+#[tokio::test]
+async fn slow_disk_moves_leaders_only_if_that_makes_checks_faster() {
+    for (sync, condition, verdict) in [
+        (60, Condition::Fit, Worse),
+        (120, Condition::SuspectDisk, Worse),
+        (250, Condition::SlowDisk, Worse),
+        (400, Condition::SlowDisk, Needed),
+    ] {
+        let mut model = Model::regions();
+        model.rounds[0] = Round { latest_sync: ms(sync), longest_recent_sync: ms(sync), condition, ..model.rounds[0] };
+        model.run(9, |_, _| Some(150));
+        assert_eq!(model.successors(0, &[0, 1, 2]), [(1, verdict), (2, verdict)], "{sync} ms");
+        assert_eq!(model.was_never_unfit(0), verdict == Worse, "{sync} ms");
+        assert_eq!(model.successors(1, &[0, 1, 2]).contains(&(0, Preferred)), verdict == Worse, "{sync} ms");
+        assert_eq!(model.nodes[0].advice(model.now).unwrap().code, "disk_slow");
+    }
+}
+
+#[tokio::test]
+async fn leader_beside_the_callers_keeps_its_shards_despite_a_broken_link_to_another_region() {
+    let mut model = Model::regions();
+    model.run(9, |link, _| (link != [0, 1]).then_some(150));
+    assert_eq!(model.codes(), ["link_down", "link_down", ""]);
+    assert_eq!(model.successors(0, &[0, 1, 2]), [(2, Worse), (1, Worse)]);
+    let control = model.nodes[0].ranking().successors(GroupId::CONTROL, NodeId(0), &[0, 1, 2].map(NodeId));
+    assert_eq!((control[0].node, control[0].verdict), (NodeId(2), Needed));
+}
+
+#[tokio::test]
+async fn successor_of_a_stopping_node_is_fit_and_near_the_callers() {
+    let mut model = Model::new(3);
+    model.rounds[2].condition = Condition::Unable;
+    assert_eq!(model.run(9, first_is_far).successors(2, &[0, 1, 2]), [(1, Needed), (0, Worse)]);
+    let mut model = Model::regions();
+    model.run(9, |link, _| Some(if link == [0, 2] { 90 } else { 150 }));
+    assert_eq!(model.successors(0, &[0, 1, 2]), [(2, Worse), (1, Worse)]);
+    assert_eq!(model.successors(2, &[0, 1, 2]), [(0, Preferred), (1, Worse)]);
+}
+
+#[tokio::test]
+async fn distant_node_keeps_its_shards_while_an_old_rebalancer_would_return_them() {
+    let mut model = Model::new(5);
+    model.run(9, first_is_far);
+    model.nodes[0].record_response(NodeId(4), ms(60), None, model.now);
+    assert_eq!([3, 4].map(|leader| model.nodes[0].gives_way(Some(NodeId(leader)))), [true, false]);
 }
 
 #[tokio::test]

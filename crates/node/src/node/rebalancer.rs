@@ -91,10 +91,12 @@ pub(super) async fn run(node: Weak<Node>) {
         } else {
             load.observe(&status.nodes, Instant::now())
         };
+        let observed = node.member().map(|member| member.fitness().ranking()).unwrap_or_default();
+        let ranking = placement::ranking(observed, &state, &status, node.leader_zone.as_deref());
         // The status of many shards is expensive, so one serves for several transfers in a row.
         let until = Instant::now() + caps::TRANSFERS_TIMEOUT;
         for _ in 0..state.shards.len().div_ceil(caps::SHARDS_PER_TRANSFER) {
-            let steps = placement::next_with_backoff(&state, &status, &backoff, leaders, node.leader_zone.as_deref());
+            let steps = placement::next_with_backoff(&state, &status, &backoff, leaders, &ranking);
             let mut transfer_failed = false;
             for step in &steps {
                 tracing::debug!(?step, "executing a rebalancing step");

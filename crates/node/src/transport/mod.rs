@@ -24,6 +24,7 @@ use futures::stream::BoxStream;
 use quorate_core::{GroupId, Index, NodeId};
 use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 
 pub use self::compat::*;
 pub use self::tonic::{Probe, TlsJoinTransport, TonicJoinTransport, TonicPeers};
@@ -125,6 +126,12 @@ pub trait Transport: Send + Sync + fmt::Debug {
     /// Waits until `bytes` more bytes may be in flight to a node. They count as in flight until the permit is dropped.
     /// Returns `None` if the transport has no such limit.
     async fn room(&self, _to: NodeId, _bytes: usize) -> Option<OwnedSemaphorePermit> {
+        None
+    }
+
+    /// Returns the last time at which a snapshot, or a backlog of log entries, made progress toward a node. Other calls
+    /// are slow meanwhile, although the link works. The default returns `None`.
+    fn busy_at(&self, _to: NodeId) -> Option<Instant> {
         None
     }
 

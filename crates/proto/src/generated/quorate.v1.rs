@@ -2453,6 +2453,9 @@ pub struct NodeStatus {
     /// The usual deadline of the checks that the node has recently decided, or 0 if there were none.
     #[prost(uint64, tag = "40")]
     pub deadline_us: u64,
+    /// The shortest round trip within which the node reaches a majority of its peers, or 0 if it is not known.
+    #[prost(uint64, tag = "41")]
+    pub round_trip_us: u64,
 }
 /// The result of comparing a node with its peers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7212,13 +7215,31 @@ pub struct Observations {
     pub cpu_quota_percent: u32,
     #[prost(message, repeated, tag = "5")]
     pub links: ::prost::alloc::vec::Vec<LinkObservation>,
-    /// True if it has neither a symptom nor a warning.
+    /// True if nothing about the node itself keeps leaderships from it.
     #[prost(bool, tag = "6")]
     pub is_fit: bool,
     #[prost(bool, tag = "7")]
     pub is_on_probation: bool,
     #[prost(bool, tag = "8")]
     pub is_in_leader_zone: bool,
+    /// True if it is not fit only because of advice or a warning about the speed of its disk.
+    #[prost(bool, tag = "9")]
+    pub has_slow_disk: bool,
+    /// True if it is not fit only because a symptom makes it slower than other leaders.
+    #[prost(bool, tag = "10")]
+    pub is_slow: bool,
+    /// The time that its syncs take, apart from single stalls. Absent before release 0.6.0.
+    #[prost(uint64, optional, tag = "11")]
+    pub usual_sync_us: ::core::option::Option<u64>,
+    /// The delay that its symptom adds to the shortest round trips.
+    #[prost(uint64, tag = "12")]
+    pub symptom_delay_us: u64,
+    /// The peers that it has for some time reached much faster, or only, through a third node.
+    #[prost(uint64, repeated, tag = "13")]
+    pub broken_links: ::prost::alloc::vec::Vec<u64>,
+    /// The peers to which it has recently sent so much data that probes had to wait.
+    #[prost(uint64, repeated, tag = "14")]
+    pub busy_links: ::prost::alloc::vec::Vec<u64>,
 }
 /// The round trips of a node's recent probes of one peer. A lost probe counts as its timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7237,6 +7258,9 @@ pub struct LinkObservation {
     /// The second longest round trip.
     #[prost(uint64, tag = "5")]
     pub worst_us: u64,
+    /// The time since the peer's last response. Absent if there was none, and before release 0.6.0.
+    #[prost(uint64, optional, tag = "6")]
+    pub silence_us: ::core::option::Option<u64>,
 }
 /// A batch of responses, in any order.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -14606,6 +14630,15 @@ pub struct NodeDiagnostics {
     /// The metrics, in the Prometheus text format.
     #[prost(string, tag = "2")]
     pub metrics: ::prost::alloc::string::String,
+    /// The node's release and the way it was compiled, for people. Empty from nodes of earlier releases, like the next two.
+    #[prost(string, tag = "3")]
+    pub build: ::prost::alloc::string::String,
+    /// The node's operating system, CPUs and memory, for people.
+    #[prost(string, tag = "4")]
+    pub platform: ::prost::alloc::string::String,
+    /// The latest warnings and errors in the node's log, oldest first, without the parts that could hold a key.
+    #[prost(string, repeated, tag = "5")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeSetting {
@@ -14747,7 +14780,7 @@ pub mod monitoring_client {
                 .insert(GrpcMethod::new("quorate.v1.Monitoring", "Activity"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns every node's settings and Prometheus metrics. A node that is in no cluster returns its own.
+        /// Returns every node's settings, metrics, build and warnings. A node that is in no cluster returns its own.
         pub async fn diagnostics(
             &mut self,
             request: impl tonic::IntoRequest<super::DiagnosticsRequest>,
@@ -14817,7 +14850,7 @@ pub mod monitoring_server {
             tonic::Response<super::ActivityResponse>,
             tonic::Status,
         >;
-        /// Returns every node's settings and Prometheus metrics. A node that is in no cluster returns its own.
+        /// Returns every node's settings, metrics, build and warnings. A node that is in no cluster returns its own.
         async fn diagnostics(
             &self,
             request: tonic::Request<super::DiagnosticsRequest>,

@@ -7,9 +7,9 @@
 //! 2. Move replicas off leaving nodes, and forget those nodes once they hold no replica and no vote.
 //! 3. Add replicas to shards that are below the target count, if there are enough nodes.
 //! 4. Spread each shard's replicas over zones, then balance the share of the ring that each node holds.
-//! 5. Balance the share of the ring that each node leads, even while a move waits for an unreachable node. A node that
-//!    keeps crashing or was unfit receives leaderships only after a growing delay. While the `load` allows it, one node
-//!    leads all shards instead. Nodes in the leader zone come first.
+//! 5. Move leaderships to nodes that the ranking puts first, and balance the share of the ring that equally good nodes
+//!    lead, even while a move waits for an unreachable node. A node that keeps crashing receives leaderships only after
+//!    a growing delay. While the `load` allows it, one node leads all shards instead.
 //!
 //! `pool` plans the bounds of the memory.
 //! `growth` decides when to split. A shard that is being split is not moved. `repair` plans the moves away from lost
@@ -36,12 +36,14 @@ use quorate_core::{NodeId, ShardId};
 use quorate_proto::v1;
 
 pub(crate) use self::backoff::CrashBackoff;
+pub(crate) use self::leaders::ranking;
 use self::load::Leaders;
 use super::command::{ControlCommand, node_from_wire};
 use super::state::ControlState;
 use super::topology::{MembershipState, NodeInfo, ShardInfo};
 use super::version::MAX_AUTOMATIC_VERSION;
 use crate::caps;
+use crate::fitness::{LINK_DOWN, Ranking};
 
 /// An action for the control group's leader to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,18 +72,19 @@ pub enum Step {
 
 /// Returns the steps to execute next, or an empty list if the cluster is balanced.
 pub fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> Vec<Step> {
-    next_with_backoff(state, status, &CrashBackoff::default(), Leaders::Spread, None)
+    let ranking = ranking(Ranking::default(), state, status, None);
+    next_with_backoff(state, status, &CrashBackoff::default(), Leaders::Spread, &ranking)
 }
 
-/// Like [`next`], and gives no leadership to a node that `backoff` still holds back.
+/// Like [`next`], and follows `ranking`. It gives no leadership to a node that `backoff` still holds back.
 pub(crate) fn next_with_backoff(
     state: &ControlState,
     status: &v1::ClusterStatusResponse,
     backoff: &CrashBackoff,
     leaders: Leaders,
-    leader_zone: Option<&str>,
+    ranking: &Ranking,
 ) -> Vec<Step> {
-    let planner = Planner { leader_zone, ..Planner::new(state, status, backoff) };
+    let planner = Planner::new(state, status, backoff);
     let mut steps: Vec<Step> = planner.moves_in_progress().collect();
     steps.extend(planner.version());
     steps.extend(planner.forget_node());
@@ -93,7 +96,7 @@ pub(crate) fn next_with_backoff(
         );
     }
     if steps.iter().all(|step| planner.is_blocked(step)) {
-        steps.extend(planner.leadership(leaders).or_else(|| planner.control()));
+        steps.extend(planner.leadership(leaders, ranking).or_else(|| planner.control(ranking)));
     }
     steps
 }
@@ -116,7 +119,6 @@ struct Planner<'a> {
     status: &'a v1::ClusterStatusResponse,
     nodes: BTreeMap<NodeId, &'a v1::NodeStatus>,
     backoff: &'a CrashBackoff,
-    leader_zone: Option<&'a str>,
 }
 
 /// Returns whether moving a shard of this `weight` evens out two nodes whose loads differ by `difference`. The margin
@@ -127,13 +129,7 @@ fn evens_out(difference: u64, weight: u64) -> bool {
 
 impl<'a> Planner<'a> {
     fn new(state: &'a ControlState, status: &'a v1::ClusterStatusResponse, backoff: &'a CrashBackoff) -> Self {
-        Planner {
-            state,
-            status,
-            nodes: status.nodes.iter().map(|node| (NodeId(node.id), node)).collect(),
-            backoff,
-            leader_zone: None,
-        }
+        Planner { state, status, nodes: status.nodes.iter().map(|node| (NodeId(node.id), node)).collect(), backoff }
     }
 
     /// Returns whether the shard has a leader, and is neither being moved nor split.
@@ -280,6 +276,20 @@ impl<'a> Planner<'a> {
         self.nodes.get(&node).is_some_and(|status| status.reachable && status.warnings.is_empty())
     }
 
+    /// Returns whether `node` can hold a replica beside `others`. A broken link is a fact about a pair, so it counts only
+    /// if it leads to one of `others` that stays and has no other fault.
+    fn can_join(&self, node: NodeId, others: &[NodeId]) -> bool {
+        let is_sound = |node: NodeId| {
+            self.nodes.get(&node).is_some_and(|status| {
+                let of_links = status.warning_details.iter().filter(|warning| warning.code == LINK_DOWN);
+                status.reachable && status.warnings.len() <= of_links.count() && !self.is_leaving(node)
+            })
+        };
+        let misses = |from, to: NodeId| self.nodes.get(&from).is_some_and(|from| from.broken_links.contains(&to.0));
+        let is_cut_off = |other: &NodeId| is_sound(*other) && (misses(node, *other) || misses(*other, node));
+        is_sound(node) && !others.iter().any(is_cut_off)
+    }
+
     fn is_leaving(&self, node: NodeId) -> bool {
         self.state.nodes.get(&node).is_none_or(NodeInfo::is_leaving)
     }
@@ -298,7 +308,7 @@ impl<'a> Planner<'a> {
             _ => None,
         });
         let others: Vec<NodeId> = shard.replicas.iter().copied().filter(|node| *node != leaving).collect();
-        let can = |heir: &NodeId| !shard.replicas.contains(heir) && !self.is_leaving(*heir) && self.is_healthy(*heir);
+        let can = |heir: &NodeId| !shard.replicas.contains(heir) && self.can_join(*heir, &others);
         let best = heir.filter(can).or_else(|| self.least_loaded(shard, &shard.replicas, &others));
         // A removal goes ahead even if no node has the memory.
         best.or_else(|| self.candidates(&shard.replicas, &others).first().copied())
@@ -309,11 +319,12 @@ impl<'a> Planner<'a> {
         self.candidates(holders, others).into_iter().find(|node| self.fits_pool(shard, *node, 100) != Some(false))
     }
 
-    /// Returns the healthy members that are not in `holders`: first those whose zone has the fewest of `others`, and among
-    /// them those that hold the least of the ring.
+    /// Returns the members that can join `others` and are not in `holders`: first those whose zone has the fewest of
+    /// `others`, and among them those that hold the least of the ring.
     fn candidates(&self, holders: &[NodeId], others: &[NodeId]) -> Vec<NodeId> {
         let members = self.state.live_members().map(|node| node.id);
-        let mut free: Vec<NodeId> = members.filter(|node| self.is_healthy(*node) && !holders.contains(node)).collect();
+        let mut free: Vec<NodeId> =
+            members.filter(|node| self.can_join(*node, others) && !holders.contains(node)).collect();
         free.sort_by_cached_key(|node| (self.zone_peers(*node, others), self.state.held_by(*node), *node));
         free
     }

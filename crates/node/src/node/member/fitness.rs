@@ -1,4 +1,4 @@
-//! The tasks that feed the member's [`Fitness`], and that give its leaderships away while it is unfit.
+//! The tasks that feed the member's [`Fitness`], pass its ranking to the groups, and give leaderships away.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard, Weak};
@@ -16,7 +16,7 @@ use super::RunningMember;
 use crate::caps;
 use crate::clock::{Wall, clock_to_wire};
 use crate::control::MembershipState;
-use crate::fitness::{Fitness, Round};
+use crate::fitness::{Condition, Fitness, Round};
 use crate::mutex::locked;
 use crate::transport::Call;
 
@@ -40,10 +40,14 @@ impl RunningMember {
             let peers = member.peers();
             member.fitness().set_peers(&peers);
             for peer in peers {
+                let busy_at = member.transport.busy_at(peer);
+                member.fitness().record_transfer(peer, busy_at);
                 task::spawn(Arc::clone(&member).probe(peer));
             }
-            let is_fit = member.judge(member.measure(due, leader_zone.as_deref()));
-            if !is_fit && transfer.as_ref().is_none_or(JoinHandle::is_finished) {
+            member.judge(member.measure(due, leader_zone.as_deref()));
+            member.publish_ranking();
+            let gives_way = member.fitness().gives_way(member.control_leadership().leader);
+            if gives_way && transfer.as_ref().is_none_or(JoinHandle::is_finished) {
                 transfer = Some(task::spawn(member.give_way()));
             }
         }
@@ -82,22 +86,25 @@ impl RunningMember {
         for replica in self.replicas().values() {
             has_lost_election |= replica.group().handover().take_deposed();
         }
+        let advice = Vec::from_iter(locked(&self.disk_guard).advice());
+        let is_leaving = own.is_none_or(|own| own.is_leaving());
         Round {
             delay,
             latest_sync: self.log.latest_sync_latency(),
             longest_recent_sync: self.log.sync_latency(),
-            has_warnings: !self.warnings().is_empty() || own.is_none_or(|own| own.is_leaving()),
+            condition: if is_leaving { Condition::Unable } else { Condition::of(&self.warnings(), &advice) },
             is_in_leader_zone: own.is_some_and(|own| Some(&*own.zone) == leader_zone),
             has_lost_election,
         }
     }
 
-    /// Updates the judgment and logs any change. Returns whether the node is fit.
-    fn judge(&self, round: Round) -> bool {
+    /// Updates the judgment and logs any change.
+    fn judge(&self, round: Round) {
         let mut fitness = self.fitness();
-        let before = fitness.problem();
+        let (before, links_before) = (fitness.problem(), fitness.link_problem());
         fitness.judge(round, Instant::now());
         let (after, suspects_disk) = (fitness.problem(), fitness.suspects_disk());
+        let links = fitness.link_problem();
         let seconds = fitness.status(Instant::now()).probation_us.div_ceil(1_000_000);
         drop(fitness);
         let node = self.identity().node.0;
@@ -111,18 +118,31 @@ impl RunningMember {
             }
             _ => {}
         }
+        match (&links_before, &links) {
+            (None, Some(problem)) => {
+                tracing::warn!(node, code = problem.code, "this node has a broken link: {problem}")
+            }
+            (Some(_), None) => tracing::info!(node, "this node no longer reports a broken link"),
+            _ => {}
+        }
         if suspects_disk && !self.log.is_syncing() && locked(&self.disk_guard).has_space() {
             self.log.probe_sync();
         }
-        after.is_none()
     }
 
-    /// Transfers all leaderships that a fit node can take.
+    fn publish_ranking(&self) {
+        let ranking = Arc::new(self.fitness().ranking());
+        self.control.set_ranking(Arc::clone(&ranking));
+        for replica in self.replicas().values() {
+            replica.group().set_ranking(Arc::clone(&ranking));
+        }
+    }
+
+    /// Transfers the leaderships for which the ranking has a better node.
     async fn give_way(self: Arc<Self>) {
-        let successors = self.fitness().successors();
         let replicas = self.replicas();
-        let shards = join_all(replicas.values().map(|replica| replica.group().transfer_leadership_among(&successors)));
-        futures::join!(shards, self.control.transfer_leadership_among(&successors));
+        let shards = join_all(replicas.values().map(|replica| replica.group().give_way()));
+        futures::join!(shards, self.control.give_way());
         sleep(caps::UNFIT_TRANSFER_INTERVAL).await;
     }
 }

@@ -3,6 +3,8 @@
 //! A new leader is reported as leading only after it has applied an entry of its own term. Before that, its state may
 //! lack decisions that an earlier leader returned to clients.
 
+use std::sync::Arc;
+
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftStateMachine;
 use openraft::{Raft, ServerState};
@@ -11,6 +13,8 @@ use tokio::sync::watch;
 
 use super::Group;
 use crate::caps;
+use crate::fitness::{Rank, Ranking, Verdict};
+use crate::mutex::locked;
 use crate::raft::Handover;
 use crate::raft::snapshots::SnapshotHandle;
 use crate::raft::types::{TypeConfig, Vote};
@@ -32,9 +36,11 @@ pub struct Leadership {
 pub(super) struct Successor {
     /// True if the voter has not responded recently or is far behind.
     pub(super) is_lagging: bool,
+    rank: Rank,
     /// The number of entries that the voter is not known to have.
     missing_entries: u64,
     pub(super) node: NodeId,
+    verdict: Verdict,
 }
 
 impl<M> Group<M>
@@ -80,6 +86,11 @@ where
         }
     }
 
+    /// Sets the ranking by which this replica chooses its successor.
+    pub(crate) fn set_ranking(&self, ranking: Arc<Ranking>) {
+        *locked(&self.ranking) = ranking;
+    }
+
     /// Returns the other voters as this leader sees them, best successor first.
     pub(super) fn successors(&self) -> Vec<Successor> {
         let term = self.leadership.borrow().term;
@@ -87,12 +98,16 @@ where
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log_index.unwrap_or(0);
         let matched = |node: &NodeId| metrics.replication.as_ref()?.get(node)?.map(|id| id.index());
-        let others = metrics.membership_config.voter_ids().filter(|node| *node != self.me);
-        let mut successors: Vec<Successor> = others
-            .map(|node| {
+        let membership = metrics.membership_config.membership();
+        let replicas = Vec::from_iter(membership.nodes().map(|(node, _)| *node));
+        let ranked = locked(&self.ranking).successors(self.id, self.me, &replicas);
+        let voters = ranked.into_iter().filter(|ranked| membership.voter_ids().any(|voter| voter == ranked.node));
+        let mut successors: Vec<Successor> = voters
+            .map(|ranked| {
+                let (node, rank, verdict) = (ranked.node, ranked.rank, ranked.verdict);
                 let matched = matched(&node).unwrap_or(0);
                 let is_lagging = matched + caps::CAUGHT_UP_LAG_ENTRIES < last || !self.lease.is_responsive(term, node);
-                Successor { is_lagging, missing_entries: last.saturating_sub(matched), node }
+                Successor { is_lagging, rank, missing_entries: last.saturating_sub(matched), node, verdict }
             })
             .collect();
         successors.sort_unstable();
@@ -115,11 +130,12 @@ where
         }
     }
 
-    /// Transfers leadership to the first of `targets` that is a voter and keeps up, if there is one and this node leads.
-    pub(crate) async fn transfer_leadership_among(&self, targets: &[NodeId]) {
-        let successors = self.successors();
-        let keeps_up = |node: &NodeId| successors.iter().any(|one| one.node == *node && !one.is_lagging);
-        self.offer_leadership(targets.iter().copied().filter(keeps_up).collect()).await;
+    /// Transfers leadership if this node leads, and the ranking calls for a successor that keeps up.
+    pub(crate) async fn give_way(&self) {
+        if self.leads() {
+            let needed = self.successors().into_iter().filter(|one| one.verdict == Verdict::Needed && !one.is_lagging);
+            self.offer_leadership(needed.map(|successor| successor.node).collect()).await;
+        }
     }
 
     /// Offers leadership to each candidate in turn. The leader stops proposing after the first offer, so an unreachable

@@ -95,9 +95,10 @@ where
         }
         // A leader that is being removed transfers leadership to a remaining voter, if one has caught up.
         if !voters.contains(&self.me)
-            && let Some(target) = voters.iter().find(|node| votes(node) && self.is_caught_up(**node))
+            && let mut successors = self.successors().into_iter().map(|successor| successor.node)
+            && let Some(target) = successors.find(|node| voters.contains(node) && self.is_caught_up(*node))
         {
-            self.transfer_leadership_to(*target).await;
+            self.transfer_leadership_to(target).await;
             return Ok(false);
         }
         for node in all.difference(&known) {

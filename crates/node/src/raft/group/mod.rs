@@ -11,8 +11,8 @@ mod membership;
 mod status;
 
 use std::future::Future;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -40,6 +40,7 @@ use super::network::Peers;
 use super::runtime;
 use super::types::{LogId, Proposal, TypeConfig, Vote};
 use crate::clock::Clock;
+use crate::fitness::Ranking;
 use crate::log::{EntryId, GroupLog, Log};
 use crate::raft::snapshots::{SnapshotFiles, SnapshotHandle};
 use crate::transport::Transport;
@@ -80,6 +81,8 @@ pub struct Group<M: RaftStateMachine<TypeConfig>> {
     lease: LeaderLease,
     hold: ElectionHold,
     handover: Handover,
+    /// The node's latest ranking of leaders.
+    ranking: Arc<Mutex<Arc<Ranking>>>,
     /// Whether this replica starts elections.
     may_campaign: Arc<AtomicBool>,
     /// Until this time the node grants no votes, because it may have forgotten a leader lease that it granted.
@@ -101,6 +104,7 @@ impl<M: RaftStateMachine<TypeConfig>> Clone for Group<M> {
             lease: self.lease.clone(),
             hold: self.hold.clone(),
             handover: self.handover.clone(),
+            ranking: Arc::clone(&self.ranking),
             may_campaign: Arc::clone(&self.may_campaign),
             no_votes_until: self.no_votes_until,
             divergence: self.divergence.clone(),
@@ -180,6 +184,7 @@ where
             lease,
             hold,
             handover,
+            ranking: Arc::default(),
             may_campaign,
             no_votes_until,
             divergence,

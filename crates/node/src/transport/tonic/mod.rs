@@ -18,13 +18,15 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, ready};
+use futures::stream::StreamExt as _;
 use quorate_client::task;
 use quorate_core::{GroupId, Index, NodeId};
 use quorate_proto::v1;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 use self::connection::{add_identity, client, connect, status_message};
-use self::snapshot::{snapshot_from_wire, snapshot_to_wire, stalled};
+use self::snapshot::{snapshot_from_wire, snapshot_to_wire, stalled, while_progressing};
 use super::{Call, CallError, Directory, SnapshotOut, Transport};
 use crate::caps;
 use crate::identity::Identity;
@@ -50,6 +52,8 @@ struct Link {
     queue: mpsc::Sender<link::QueuedCall>,
     /// One permit per byte of log entries that may still be put in flight to the peer.
     append_bytes: Arc<Semaphore>,
+    /// See [`Transport::busy_at`].
+    busy_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl fmt::Debug for TonicPeers {
@@ -77,7 +81,7 @@ impl TonicPeers {
         let link = links.entry(to).or_insert_with(|| {
             let (queue, receiver) = mpsc::channel(caps::LINK_QUEUE_CALLS);
             task::spawn(link::run(self.me, to, self.directory.clone(), self.tls.clone(), receiver));
-            Link { queue, append_bytes: Arc::new(Semaphore::new(caps::APPEND_BYTES as usize)) }
+            Link { queue, append_bytes: Arc::new(Semaphore::new(caps::APPEND_BYTES as usize)), busy_at: Arc::default() }
         });
         link.clone()
     }
@@ -87,16 +91,25 @@ impl TonicPeers {
 impl Transport for TonicPeers {
     fn call(&self, to: NodeId, call: Call, timeout: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let (answer, answered) = oneshot::channel();
-        if let Err(error) = self.link(to).queue.try_send(link::QueuedCall { call, answer }) {
+        let link = self.link(to);
+        let has_backlog = link.append_bytes.available_permits() <= (caps::APPEND_BYTES - caps::BACKLOG_BYTES) as usize;
+        if let Err(error) = link.queue.try_send(link::QueuedCall { call, answer }) {
             let problem = match error {
                 mpsc::error::TrySendError::Full(_) => "the send queue for this peer is full",
                 mpsc::error::TrySendError::Closed(_) => "this node is stopping",
             };
             return ready(Err(CallError::Unreachable { node: to, problem: problem.to_owned() })).boxed();
         }
+        let busy_at = has_backlog.then_some(link.busy_at);
         async move {
             match tokio::time::timeout(timeout, answered).await {
-                Ok(Ok(answer)) => answer,
+                Ok(Ok(answer)) => {
+                    // A broken link has a backlog too, but no responses.
+                    if let (Ok(_), Some(busy_at)) = (&answer, busy_at) {
+                        *locked(&busy_at) = Some(Instant::now());
+                    }
+                    answer
+                }
                 Ok(Err(_)) => Err(CallError::Lost { node: to, problem: "this node is stopping".to_owned() }),
                 Err(_) => Err(CallError::Lost { node: to, problem: format!("timed out after {timeout:?}") }),
             }
@@ -110,15 +123,24 @@ impl Transport for TonicPeers {
         self.link(to).append_bytes.acquire_many_owned(bytes).await.ok()
     }
 
-    async fn send_snapshot(&self, to: NodeId, snapshot: SnapshotOut) -> Result<Bytes, CallError> {
+    fn busy_at(&self, to: NodeId) -> Option<Instant> {
+        *locked(&locked(&self.links).get(&to)?.busy_at)
+    }
+
+    async fn send_snapshot(&self, to: NodeId, mut snapshot: SnapshotOut) -> Result<Bytes, CallError> {
         let (channel, _) = connect(&self.directory, to, &self.tls).await?;
+        let (busy_at, (progress, progressed)) = (self.link(to).busy_at, watch::channel(()));
+        let record_progress = move |_: &_| {
+            *locked(&busy_at) = Some(Instant::now());
+            progress.send_replace(());
+        };
+        snapshot.blocks = snapshot.blocks.inspect(record_progress).boxed();
         let mut request = tonic::Request::new(snapshot_to_wire(snapshot));
         add_identity(request.metadata_mut(), self.me, to);
         let lost = |problem: String| CallError::Lost { node: to, problem };
-        let response =
-            tokio::time::timeout(caps::SNAPSHOT_TRANSFER_TIMEOUT, client(channel).install_snapshot(request)).await;
-        let response = response.map_err(|_| {
-            lost(format!("the snapshot transfer timed out after {:?}", caps::SNAPSHOT_TRANSFER_TIMEOUT))
+        let response = while_progressing(progressed, client(channel).install_snapshot(request)).await;
+        let response = response.ok_or_else(|| {
+            lost(format!("the snapshot transfer made no progress for {:?}", caps::SNAPSHOT_TRANSFER_TIMEOUT))
         })?;
         let response = response.map_err(|status| lost(status_message(&status)))?.into_inner();
         match response.error.is_empty() {

@@ -4,7 +4,7 @@ use futures::stream::{self, Stream, StreamExt};
 use quorate_client::task;
 use quorate_core::GroupId;
 use quorate_proto::v1;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::connection::status_message;
@@ -21,6 +21,23 @@ pub(super) async fn next_part(
 
 pub(super) fn stalled() -> tonic::Status {
     tonic::Status::deadline_exceeded(format!("no snapshot data received for {:?}", caps::SNAPSHOT_BLOCK_TIMEOUT))
+}
+
+/// Awaits `transfer`, or returns `None` once `progress` has not changed for too long. A bound on the whole transfer would
+/// keep a large shard from ever crossing a slow link.
+pub(super) async fn while_progressing<T>(
+    mut progress: watch::Receiver<()>,
+    transfer: impl Future<Output = T>,
+) -> Option<T> {
+    let mut transfer = std::pin::pin!(transfer);
+    loop {
+        tokio::select! {
+            biased;
+            done = &mut transfer => return Some(done),
+            Ok(()) = progress.changed() => {}
+            () = tokio::time::sleep(caps::SNAPSHOT_TRANSFER_TIMEOUT) => return None,
+        }
+    }
 }
 
 /// Wraps an incoming snapshot stream. Returns `None` if `first` is not a header.
@@ -78,6 +95,23 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn transfer_times_out_only_without_progress() {
+        let timeout = caps::SNAPSHOT_TRANSFER_TIMEOUT;
+        for (installs_in, expected) in [(timeout / 2, Some(())), (timeout * 2, None)] {
+            let (progress, progressed) = watch::channel(());
+            let transfer = async move {
+                for _ in 0..10 {
+                    tokio::time::sleep(timeout / 2).await;
+                    progress.send_replace(());
+                }
+                drop(progress);
+                tokio::time::sleep(installs_in).await;
+            };
+            assert_eq!(while_progressing(progressed, transfer).await, expected);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn stalled_snapshot_stream_times_out() {

@@ -7,7 +7,7 @@ fn leads(cluster: &mut ModelCluster, leaders: Leaders, zone: Option<&str>, fitne
     for _ in 0..100 {
         let mut status = cluster.status();
         status.nodes[0].fitness = Some(fitness);
-        match next_with_backoff(&cluster.state, &status, &CrashBackoff::default(), leaders, zone)[..] {
+        match cluster.plan(&status, leaders, zone, Ranking::default())[..] {
             [Step::HandOver { shard, to, .. }] => cluster.leaders.insert(shard, to),
             [] => return [1, 2, 3].map(|node| cluster.leaders.values().filter(|leader| leader.0 == node).count()),
             ref other => panic!("unexpected steps: {other:?}"),
@@ -45,5 +45,25 @@ fn leaders_gather_or_spread_within_the_leader_zone() {
         let mut cluster = model_in_zones(6, &["a", "b", "b"]);
         cluster.settle();
         assert_eq!(leads(&mut cluster, leaders, Some(zone), FIT), expected, "{leaders:?} in {zone}");
+    }
+}
+
+#[test]
+fn broken_link_keeps_a_replica_away_only_from_a_node_that_stays() {
+    for (cut_from, moves) in [(3, true), (2, false)] {
+        let mut cluster = model(1, 3);
+        cluster.join(4);
+        cluster.state.apply(ControlCommand::RemoveNode { node: NodeId(3), heir: None, undo: false });
+        let mut status = cluster.status();
+        for (node, peer) in [(4, cut_from), (cut_from, 4)] {
+            let node = status.nodes.iter_mut().find(|one| one.id == node).unwrap();
+            let warning = v1::NodeProblem::new(LINK_DOWN, "its link is broken", "");
+            node.warnings = vec![warning.to_string()];
+            node.warning_details = vec![warning];
+            node.broken_links = vec![peer];
+        }
+        let is_move =
+            |step: &Step| matches!(step, Step::Agree(ControlCommand::PlaceShard(_, to)) if to.contains(&NodeId(4)));
+        assert_eq!(next(&cluster.state, &status).iter().any(is_move), moves, "n4 is cut off from n{cut_from}");
     }
 }

@@ -76,6 +76,17 @@ impl ModelCluster {
         }
     }
 
+    fn plan(
+        &self,
+        status: &v1::ClusterStatusResponse,
+        leaders: Leaders,
+        zone: Option<&str>,
+        observed: Ranking,
+    ) -> Vec<Step> {
+        let ranking = ranking(observed, &self.state, status, zone);
+        next_with_backoff(&self.state, status, &CrashBackoff::default(), leaders, &ranking)
+    }
+
     /// Executes steps until none are left, and returns the number of rounds.
     fn settle(&mut self) -> usize {
         for taken in 0..1000 {
@@ -420,7 +431,8 @@ fn node_that_keeps_crashing_receives_leaderships_only_after_its_backoff() {
             let mut status = cluster.status();
             (status.nodes[1].crash_id, status.nodes[1].uptime_us) = (Some(crash), uptime_us);
             backoff.observe(&status.nodes);
-            next_with_backoff(&cluster.state, &status, &backoff, Leaders::Spread, None)
+            let ranking = ranking(Ranking::default(), &cluster.state, &status, None);
+            next_with_backoff(&cluster.state, &status, &backoff, Leaders::Spread, &ranking)
         };
         assert_eq!(steps_at(wait_seconds * 1_000_000 - 1), []);
         assert!(matches!(steps_at(wait_seconds * 1_000_000)[..], [Step::HandOver { to: NodeId(2), .. }]));
@@ -484,14 +496,7 @@ fn second_of_two_nodes_can_be_removed_again() {
 fn leaders_gather_on_a_healthy_node_only_while_every_node_holds_every_shard() {
     let hosts = |cluster: &mut ModelCluster| {
         for _ in 0..10 {
-            match next_with_backoff(
-                &cluster.state,
-                &cluster.status(),
-                &CrashBackoff::default(),
-                Leaders::Together,
-                None,
-            )[..]
-            {
+            match cluster.plan(&cluster.status(), Leaders::Together, None, Ranking::default())[..] {
                 [Step::HandOver { shard, to, .. }] => cluster.leaders.insert(shard, to),
                 _ => return Vec::from_iter(BTreeSet::from_iter(cluster.leaders.values().map(|node| node.0))),
             };
