@@ -9,7 +9,7 @@ use quorate_core::{Micros, NodeId, Stamp, TimeLag};
 use quorate_proto::v1::NodeProblem;
 use tokio::sync::watch;
 
-use super::{Clock, Estimate, Estimator, Monotonic, Sample, Wall};
+use super::{Clock, Estimate, Estimator, Monotonic, Sample, Wall, lag};
 use crate::caps;
 use crate::mutex::locked;
 
@@ -30,16 +30,24 @@ pub struct ClockStatus {
 pub struct ClusterClock {
     clock: Arc<dyn Clock>,
     estimator: Arc<Mutex<Estimator>>,
-    estimate: watch::Sender<Estimate>,
+    published: watch::Sender<Published>,
     steps: watch::Sender<TimeLag>,
+}
+
+/// The values that readers must see change together.
+#[derive(Clone, Copy, Debug)]
+struct Published {
+    estimate: Estimate,
+    /// The total time that the monotonic clock has missed in pauses. The estimate's offset includes it.
+    paused: Micros,
 }
 
 impl ClusterClock {
     /// Creates the cluster clock of node `me`, with no known voters.
     pub fn new(me: NodeId, clock: Arc<dyn Clock>) -> ClusterClock {
         let estimator = Estimator::new(me, clock.monotonic(), clock.wall());
-        let estimate = watch::Sender::new(estimator.current());
-        ClusterClock { clock, estimator: Arc::new(Mutex::new(estimator)), estimate, steps: watch::Sender::default() }
+        let published = watch::Sender::new(Published { estimate: estimator.current(), paused: Micros(0) });
+        ClusterClock { clock, estimator: Arc::new(Mutex::new(estimator)), published, steps: watch::Sender::default() }
     }
 
     /// Accepts samples from voters that are up to `round_trip` away, and a quarter more.
@@ -49,7 +57,15 @@ impl ClusterClock {
 
     /// Returns the local monotonic time and the current estimate.
     pub fn read(&self) -> (Monotonic, Estimate) {
-        (self.clock.monotonic(), *self.estimate.borrow())
+        let (now, estimate, _) = self.read_with_pauses();
+        (now, estimate)
+    }
+
+    /// Like [`read`](Self::read), with the total time that the monotonic clock has missed while the machine was paused.
+    pub(crate) fn read_with_pauses(&self) -> (Monotonic, Estimate, Micros) {
+        let now = self.clock.monotonic();
+        let Published { estimate, paused } = *self.published.borrow();
+        (now, estimate, paused)
     }
 
     /// Returns the current cluster time, without slewing.
@@ -58,12 +74,12 @@ impl ClusterClock {
         estimate.at(now)
     }
 
-    /// Returns a channel that changes whenever the estimate jumps. It has the lag that the last step of the clocks causes.
+    /// Returns a channel that changes with each step of the clocks. It has the lag that the last step causes.
     pub(crate) fn steps(&self) -> watch::Receiver<TimeLag> {
         self.steps.subscribe()
     }
 
-    /// Returns whether the estimate has jumped since the last call with `seen`, which is a channel of [`steps`](Self::steps).
+    /// Returns whether the clocks were stepped since the last call with `seen`, a channel of [`steps`](Self::steps).
     pub(crate) fn has_stepped(&self, seen: &mut watch::Receiver<TimeLag>) -> bool {
         // An estimate is published just before its step, under this lock.
         let _estimator = locked(&self.estimator);
@@ -74,7 +90,7 @@ impl ClusterClock {
     /// node's own clock may be wrong.
     pub async fn trusted(&self) {
         // `wait_for` cannot fail, because `self` owns the sender.
-        let _ = self.estimate.subscribe().wait_for(|estimate| estimate.trusted).await;
+        let _ = self.published.subscribe().wait_for(|published| published.estimate.trusted).await;
     }
 
     /// Returns the clock's state for the node's status report.
@@ -125,13 +141,32 @@ impl ClusterClock {
         let now = self.clock.monotonic();
         let had_converged = estimator.has_converged();
         let fresh = estimator.estimate(now, self.clock.wall());
-        let old = self.estimate.send_replace(fresh);
+        let Published { estimate: mut old, paused } = *self.published.borrow();
+        let pause = estimator.take_pause(&old);
+        old.offset = old.offset.saturating_add(pause.0);
+        self.published.send_replace(Published { estimate: fresh, paused: Micros(paused.0.saturating_add(pause.0)) });
+        let mut step = TimeLag::default();
         if fresh.offset.abs_diff(old.offset) > caps::CLOCK_STEP_THRESHOLD.0.unsigned_abs() {
-            let is_forward = had_converged && fresh.offset > old.offset;
-            let step = TimeLag::between(old.at(now), fresh.at(now));
-            self.steps.send_replace(if is_forward { step } else { TimeLag::default() });
+            if had_converged && fresh.offset > old.offset {
+                step = TimeLag::between(old.at(now), fresh.at(now));
+            }
+            self.steps.send_replace(step);
         }
         drop(estimator);
+        if pause > Micros(0) {
+            tracing::warn!(
+                "this machine was paused for about {}, which its monotonic clock has missed; the shards' time is not \
+                 affected",
+                lag::rounded(pause)
+            );
+        }
+        if step.behind > caps::CLOCK_SKEW_THRESHOLD {
+            tracing::warn!(
+                "the cluster clock was stepped forward by about {}, and the shards' time takes ten times as long to \
+                 catch up; if the clocks are right, `quorate cluster advance-time` ends that at once",
+                lag::rounded(step.behind)
+            );
+        }
         let is_uncertain = |estimate: &Estimate| estimate.doubt > caps::CLOCK_MAX_UNCERTAINTY;
         if is_uncertain(&fresh) && !is_uncertain(&old) {
             tracing::warn!(
@@ -150,6 +185,27 @@ impl ClusterClock {
                  estimate; start the missing nodes or fix the network (`quorate cluster health` names them)"
             );
         }
+    }
+
+    /// Returns a query that sends its requests with `call`. It also records the voters' monotonic clocks, without which
+    /// a pause of this machine looks like a step.
+    pub(crate) fn query(
+        &self,
+        call: impl Fn(NodeId, Bytes) -> BoxFuture<'static, Option<Bytes>> + Send + Sync + 'static,
+    ) -> Box<ClockQuery> {
+        let this = self.clone();
+        Box::new(move |node| {
+            let (this, asked) = (this.clone(), this.clock.monotonic());
+            let response = call(node, Bytes::from_static(BOTH_CLOCKS_REQUEST));
+            Box::pin(async move {
+                let (wall, monotonic) = both_clocks_from_wire(&response.await?)?;
+                if let Some(monotonic) = monotonic {
+                    let sample = Sample { asked, answered: this.clock.monotonic(), wall };
+                    locked(&this.estimator).record_monotonic(node, sample, monotonic);
+                }
+                Some(wall)
+            })
+        })
     }
 
     /// Samples all other voters' clocks concurrently, then updates the estimate.
@@ -196,6 +252,23 @@ pub fn clock_to_wire(clock: &dyn Clock) -> Bytes {
 /// Decodes the response to a `KIND_CLOCK` request. Returns `None` if it is malformed.
 pub fn clock_from_wire(body: &[u8]) -> Option<Wall> {
     body.try_into().ok().map(i64::from_le_bytes).map(Wall)
+}
+
+/// The body of a `KIND_CLOCK` request for the wall clock and the monotonic clock.
+pub(crate) const BOTH_CLOCKS_REQUEST: &[u8] = &[2];
+
+/// Encodes the response to [`BOTH_CLOCKS_REQUEST`]: the wall clock, a zero byte, and the monotonic clock.
+///
+/// A node of an earlier release takes the request for a probe. It may append a protobuf message to its wall clock, and
+/// no such message starts with a zero byte.
+pub(crate) fn both_clocks_to_wire(clock: &dyn Clock) -> Bytes {
+    [&clock_to_wire(clock)[..], &[0], &clock.monotonic().0.to_le_bytes()].concat().into()
+}
+
+fn both_clocks_from_wire(body: &[u8]) -> Option<(Wall, Option<Monotonic>)> {
+    let (wall, rest) = body.split_at_checked(size_of::<Wall>())?;
+    let monotonic = rest.strip_prefix(&[0]).and_then(<[u8]>::first_chunk);
+    Some((clock_from_wire(wall)?, monotonic.map(|bytes| Monotonic(i64::from_le_bytes(*bytes)))))
 }
 
 #[cfg(test)]
@@ -249,8 +322,8 @@ mod tests {
         clock.trusted().await;
         assert_eq!(clock.now(), Stamp(7));
         incoming.send(NODES.into()).unwrap();
-        let mut estimates = clock.estimate.subscribe();
-        estimates.wait_for(|estimate| estimate.heard == 3).await.unwrap();
+        let mut estimates = clock.published.subscribe();
+        estimates.wait_for(|published| published.estimate.heard == 3).await.unwrap();
         assert_eq!(clock.now(), Stamp(5));
         drop(incoming);
         sampler.await.unwrap();
@@ -267,6 +340,43 @@ mod tests {
         for (ahead, expected) in [(HOUR + 9, "is 1h ahead"), (50 * HOUR, "is 2d ahead")] {
             assert!(advice(ahead).is_some_and(|advice| advice.contains(expected)), "{:?}", advice(ahead));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pause_of_this_machine_is_no_step() {
+        const GAP: Micros = Micros(30_000_000);
+        for (is_pause, responding) in [(true, 2), (true, 1), (false, 2), (false, 1)] {
+            let (own, peers) = (ManualClock::at(Wall(0)), ManualClock::at(Wall(0)));
+            let clock = ClusterClock::new(NODES[0], Arc::new(own.clone()));
+            clock.set_voters(NODES.to_vec());
+            let theirs = peers.clone();
+            let query = clock.query(move |node, _| {
+                Box::pin(std::future::ready((node.0 - 1 <= responding).then(|| both_clocks_to_wire(&theirs))))
+            });
+            clock.sample(&*query).await;
+            if is_pause {
+                peers.advance(GAP);
+            }
+            peers.set_wall(Wall(GAP.0));
+            clock.sample(&*query).await;
+            own.set_wall(Wall(GAP.0));
+            clock.sample(&*query).await;
+            let found = (clock.read_with_pauses().2, clock.steps().borrow().behind);
+            assert_eq!(found, if is_pause { (GAP, Micros(0)) } else { (Micros(0), GAP) }, "{responding} respond");
+            assert_eq!(clock.now(), Stamp(GAP.0));
+        }
+    }
+
+    #[test]
+    fn response_of_an_earlier_release_has_only_a_wall_clock() {
+        let clock = ManualClock::at(Wall(9));
+        clock.advance(Micros(4));
+        assert_eq!(both_clocks_from_wire(&both_clocks_to_wire(&clock)), Some((Wall(13), Some(Monotonic(4)))));
+        for appended in [&[][..], &[8; 9]] {
+            let body = [&clock_to_wire(&clock)[..], appended].concat();
+            assert_eq!(both_clocks_from_wire(&body), Some((Wall(13), None)));
+        }
+        assert_eq!(both_clocks_from_wire(b"short"), None);
     }
 
     #[test]

@@ -13,6 +13,7 @@ mod compat;
 mod estimate;
 pub(crate) mod lag;
 mod manual;
+mod pauses;
 mod stamper;
 mod system;
 
@@ -20,6 +21,7 @@ use std::fmt::Debug;
 
 use quorate_core::Micros;
 
+pub(crate) use cluster::{BOTH_CLOCKS_REQUEST, both_clocks_to_wire};
 pub use cluster::{ClockQuery, ClockStatus, ClusterClock, clock_from_wire, clock_to_wire, run_sampler};
 pub use compat::*;
 pub use estimate::{Estimate, Estimator, Sample};

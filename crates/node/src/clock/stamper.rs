@@ -11,7 +11,7 @@
 //!
 //! This module is pure: callers pass in estimates and times, and it reads no clock.
 
-use quorate_core::{Stamp, caps};
+use quorate_core::{Micros, Stamp, caps};
 
 use super::{Estimate, Monotonic};
 
@@ -34,6 +34,11 @@ impl Stamper {
     /// Creates the stamper of a new leader of a shard whose last stamp is `last`.
     pub fn new(estimate: &Estimate, now: Monotonic, last: Stamp) -> Stamper {
         Stamper { offset: estimate.offset, slewed_until: now, last, half_speed_since: None }
+    }
+
+    /// Counts `pause`, which the monotonic clock has missed, as time that has passed.
+    pub(crate) fn add_pause(&mut self, pause: Micros) {
+        self.offset = self.offset.saturating_add(pause.0);
     }
 
     /// Returns the stamp for a batch proposed at `now`. It is never earlier than a previous stamp.

@@ -13,6 +13,7 @@ use super::form::{self, Forming};
 use super::member::{MemberError, RunningMember};
 use super::readiness::{self, Readiness, Stage};
 use super::{Environment, Failure, MemberFile, Node, disk_guard, join, rebalancer, serving, watchdog};
+use crate::clock::{BOTH_CLOCKS_REQUEST, both_clocks_to_wire};
 use crate::disk::{Disk, Files, ignore_not_found};
 use crate::raft::dispatch::NodeCalls;
 use crate::raft::snapshots;
@@ -173,6 +174,9 @@ impl Node {
             Some(node) => {
                 node.peer_called.notify_one();
                 match (kind, node.member.get()) {
+                    (Kind::Clock, _) if body == BOTH_CLOCKS_REQUEST => {
+                        ready(Ok(both_clocks_to_wire(&*node.env.clock))).boxed()
+                    }
                     (Kind::Clock, Some(member)) if !body.is_empty() => ready(Ok(member.answer_probe())).boxed(),
                     (Kind::Relay, Some(member)) => member.relay(body),
                     (Kind::Keys, _) => node.keys().answer(body),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::{PolicyDefs, Receipt, Stamp, Term, TimeLag};
+use quorate_core::{Micros, PolicyDefs, Receipt, Stamp, Term, TimeLag};
 use tokio::sync::watch;
 
 use super::proposer::Proposer;
@@ -21,6 +21,8 @@ pub(super) struct Context<S> {
     stamper: Stamper,
     /// The estimate by which the latest stamp was made.
     estimate: Estimate,
+    /// The length of this machine's pauses that `stamper` and `estimate` include.
+    paused: Micros,
     /// Tells a step of the clocks from the drift that adds up while the shard is idle.
     steps: watch::Receiver<TimeLag>,
     /// The latest stamp that was handed out.
@@ -38,7 +40,7 @@ impl<S: Proposer> Context<S> {
         let logged = shard.read(|shard, _| shard.time_lag()).unwrap_or_default();
         clock.observe_stamp(lag::clock_at(logged, last_stamp));
         let steps = clock.steps();
-        let (now, estimate) = clock.read();
+        let (now, estimate, paused) = clock.read_with_pauses();
         let behind = lag::inherited(logged, last_stamp, *steps.borrow(), estimate.at(now));
         let start = Estimate { offset: estimate.offset.saturating_sub(behind.0), ..estimate };
         let (stamper, policies) = (Stamper::new(&start, now, last_stamp), shard.policy_defs());
@@ -50,6 +52,7 @@ impl<S: Proposer> Context<S> {
             policies,
             stamper,
             estimate,
+            paused,
             steps,
             last_stamp,
             min_stamp: last_stamp,
@@ -64,7 +67,13 @@ impl<S: Proposer> Context<S> {
 
     /// Returns the node's monotonic time and the stamp for it, which is never earlier than a previous stamp.
     pub(super) fn stamp(&mut self) -> (Monotonic, Stamp) {
-        let (now, estimate) = self.clock.read();
+        let (now, estimate, paused) = self.clock.read_with_pauses();
+        if paused != self.paused {
+            let pause = Micros(paused.0 - self.paused.0);
+            self.stamper.add_pause(pause);
+            self.estimate.offset = self.estimate.offset.saturating_add(pause.0);
+            self.paused = paused;
+        }
         if estimate.offset.abs_diff(self.estimate.offset) > caps::CLOCK_STEP_THRESHOLD.0.unsigned_abs()
             && self.clock.has_stepped(&mut self.steps)
         {

@@ -29,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{Micros, NodeId, Stamp};
 
+use super::pauses::{Offsets, PauseDetector};
 use super::{Monotonic, Wall};
 use crate::caps;
 
@@ -100,6 +101,7 @@ pub struct Estimator {
     last_quorum: Monotonic,
     /// The longest round trip of a sample from a voter that has given no precise one.
     max_round_trip: Micros,
+    pauses: PauseDetector,
 }
 
 impl Estimator {
@@ -118,6 +120,7 @@ impl Estimator {
             stamp_offset: i64::MIN,
             last_quorum: now,
             max_round_trip: caps::CLOCK_MAX_ROUND_TRIP,
+            pauses: PauseDetector::default(),
         }
     }
 
@@ -166,6 +169,22 @@ impl Estimator {
         if sample.round_trip() <= self.max_round_trip && self.samples.get(&voter).is_none_or(replaces) {
             self.samples.insert(voter, sample);
         }
+    }
+
+    /// Records what a voter's `monotonic` clock showed when it gave `sample`.
+    pub(super) fn record_monotonic(&mut self, voter: NodeId, sample: Sample, monotonic: Monotonic) {
+        if sample.round_trip() <= self.max_round_trip {
+            let wall = sample.offset();
+            let monotonic = wall.saturating_add(monotonic.0.saturating_sub(sample.wall.0));
+            self.pauses.record(voter, Offsets { wall, monotonic });
+        }
+    }
+
+    /// Returns the part of the change since the estimate `old` that is due to a pause of this machine. Call it once
+    /// after each [`estimate`](Self::estimate).
+    pub(super) fn take_pause(&mut self, old: &Estimate) -> Micros {
+        self.pauses.retain(|node| self.voters.contains(node) || self.incoming.contains(node));
+        self.pauses.follow(old.offset, self.estimate.offset)
     }
 
     /// Records a stamp found in a log: the current time is at least that late.

@@ -163,3 +163,30 @@ async fn idle_time_counts_toward_the_correction_of_a_drift_but_not_of_a_step() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn pause_of_the_machine_does_not_set_the_time_back() {
+    const PAUSE: i64 = 30_000_000;
+    for leads_before_noticing in [true, false] {
+        let (time, peers) = (ManualClock::at(Wall(START)), ManualClock::at(Wall(START)));
+        let clock = ClusterClock::new(ME, std::sync::Arc::new(time.clone()));
+        clock.set_voters(vec![ME, OTHER, NodeId(3)]);
+        let theirs = peers.clone();
+        let query =
+            clock.query(move |_, _| Box::pin(std::future::ready(Some(crate::clock::both_clocks_to_wire(&theirs)))));
+        clock.sample(&*query).await;
+        let harness = harness_with(LARGE_QUEUE, clock.clone(), time);
+        if leads_before_noticing {
+            harness.fake.lead(1, ME);
+            harness.settle().await;
+        }
+        peers.advance(quorate_core::Micros(PAUSE));
+        clock.sample(&*query).await;
+        if !leads_before_noticing {
+            harness.fake.lead(1, ME);
+            harness.settle().await;
+        }
+        let time = harness.sequencer.time().unwrap();
+        assert_eq!((time.stamp.0 - START, time.behind.0), (PAUSE, 0), "{leads_before_noticing}");
+    }
+}
