@@ -4,7 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::node_messages::REPLICAS_MISSING;
+use super::node_messages::{REPLICAS_MISSING, time_or_data_lost};
+use super::nodes::reported_problems;
 use super::quorum::{count_voters, has_quorum, is_pending, is_up, lagging_voters};
 use super::removal::removal_blocker;
 use super::wording::{group_names, node_names};
@@ -116,6 +117,11 @@ pub(super) fn unplaced_replicas(status: &StatusView) -> Option<Problem> {
     Some(Problem::new(REPLICAS_MISSING, &*report.summary, &*report.remedy))
 }
 
+/// Reports shards whose time is far behind the clocks, and groups that have lost committed entries.
+pub(super) fn lost_time_or_data(status: &StatusView) -> impl Iterator<Item = Problem> {
+    status.nodes.iter().flat_map(|node| reported_problems(node, time_or_data_lost(node)))
+}
+
 /// The replicas that a group is missing.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Shortage {
@@ -181,5 +187,27 @@ impl Shortage {
         } else {
             format!("bring back {missing}, or replace any node that cannot recover; one more failure would lose quorum")
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::v1::NodeProblem;
+
+    use crate::views::fixtures::{status, view};
+    use crate::views::health::{HealthView, Problem};
+
+    #[test]
+    fn long_lag_and_lost_entries_are_problems_and_a_short_lag_is_advice() {
+        let mut status = status(3, &[&[1, 2, 3]]);
+        for (node, code) in status.nodes.iter_mut().zip(["time_far_behind", "entries_lost", "time_behind"]) {
+            let report = NodeProblem::new(code, "summary", "remedy");
+            (node.advice, node.advice_details) = (vec![report.to_string()], vec![report]);
+        }
+        let health = HealthView::from(&view(status));
+        let codes = |all: &[Problem]| all.iter().map(|one| one.code.clone()).collect::<Vec<_>>();
+        assert!(!health.healthy);
+        assert_eq!(codes(&health.problems), ["entries_lost", "time_far_behind"]);
+        assert_eq!(codes(&health.advice), ["time_behind"]);
     }
 }

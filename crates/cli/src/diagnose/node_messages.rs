@@ -12,6 +12,9 @@ const MEMORY_PRESSURE: &str = "memory_pressure";
 /// The code of advice from the control group's leader that is a problem of the whole cluster.
 pub(super) const REPLICAS_MISSING: &str = "replicas_missing";
 
+/// The codes of advice that makes the cluster unhealthy. A warning would also make its node unfit, to no purpose.
+const TIME_OR_DATA_LOST: [&str; 2] = ["time_far_behind", "entries_lost"];
+
 /// A warning or a piece of advice from a node.
 pub(super) struct Reported<'a> {
     pub(super) code: &'a str,
@@ -38,8 +41,15 @@ pub(super) fn warnings(node: &NodeView) -> Vec<Reported<'_>> {
 pub(super) fn advice(node: &NodeView) -> Vec<Reported<'_>> {
     let mut advice = read(&node.advice_details, &node.advice);
     advice.retain(|one| one.code != MEMORY_PRESSURE || node.memory_pressure.is_empty());
-    advice.retain(|one| one.code != REPLICAS_MISSING);
+    advice.retain(|one| one.code != REPLICAS_MISSING && !TIME_OR_DATA_LOST.contains(&one.code));
     advice
+}
+
+/// Returns the node's reports that its shards are far behind the clocks, or have lost committed entries.
+pub(super) fn time_or_data_lost(node: &NodeView) -> Vec<Reported<'_>> {
+    let mut reports = read(&node.advice_details, &node.advice);
+    reports.retain(|one| TIME_OR_DATA_LOST.contains(&one.code));
+    reports
 }
 
 /// Returns the node's first warning without its remedy. The cluster moves no replicas to a node that has a warning.

@@ -25,6 +25,8 @@ pub const CLOCK_SKEW_THRESHOLD: Micros = Micros(2_000_000);
 pub(crate) const CLOCK_STEP_THRESHOLD: Micros = Micros(1_000_000);
 /// A node warns if a shard's time is ahead of the cluster clock by more than this.
 pub const TIME_AHEAD_THRESHOLD: Micros = Micros(60_000_000);
+/// A shard's time that is behind the cluster clock by more than this makes the cluster unhealthy.
+pub(crate) const TIME_BEHIND_THRESHOLD: Micros = Micros(3_600_000_000);
 
 const _: () = assert!(CLOCK_SAMPLE_TTL.0 as u128 >= 3 * CLOCK_POLL_INTERVAL.as_micros());
 // An isolated node must report its isolation before it becomes eligible for leadership transfers, which it could not

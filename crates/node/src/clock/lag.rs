@@ -57,6 +57,20 @@ pub(crate) fn advice(behind: Micros) -> Option<NodeProblem> {
     })
 }
 
+/// Returns a report if a shard that this node leads is so far `behind` that the operator must act. It is sent as
+/// advice, because every other leader would lag as much, and `cluster health` shows it as a problem.
+pub(crate) fn problem(behind: Micros) -> Option<NodeProblem> {
+    (behind > caps::TIME_BEHIND_THRESHOLD).then(|| {
+        let summary = format!(
+            "the time of shards that this node leads lags by more than {}, so usage is recorded under earlier times, \
+             and events with the present time may be refused",
+            caps::TIME_BEHIND_THRESHOLD
+        );
+        let remedy = "if the nodes' clocks are right, run `quorate cluster advance-time`; otherwise correct them";
+        NodeProblem::new("time_far_behind", summary, remedy)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -80,6 +94,13 @@ mod tests {
         }
         let second = lag(2_000, 2_500);
         assert_eq!(inherited(step, Stamp(1_100), second, Stamp(2_600)), Micros(1_380));
+    }
+
+    #[test]
+    fn lag_of_over_an_hour_is_a_problem() {
+        const HOUR: i64 = 3_600_000_000;
+        let codes = [0, HOUR, HOUR + 1].map(|behind| problem(Micros(behind)).map(|problem| problem.code));
+        assert_eq!(codes, [None, None, Some("time_far_behind".to_owned())]);
     }
 
     #[test]

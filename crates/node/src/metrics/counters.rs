@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use prometheus_client::metrics::histogram::Histogram;
@@ -56,6 +56,10 @@ pub struct ShardMetrics {
     /// The time to write a snapshot.
     pub snapshots: DurationHistogram,
     pub(crate) escrow: EscrowMetrics,
+    /// The longest lag of a shard that this node led at the last scrape, in microseconds.
+    pub(crate) time_behind_us: AtomicI64,
+    /// The number of files in which this node keeps entries that their groups have lost.
+    pub(crate) diverged_files: AtomicU64,
 }
 
 impl ShardMetrics {

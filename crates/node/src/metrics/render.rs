@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
@@ -178,6 +179,17 @@ fn register_member_metrics(registry: &mut Registry, member: &MemberReading) {
     }
     let offset = ConstGauge::new(seconds(status.clock_offset_us));
     registry.register_with_unit("clock_offset", "The node's clock minus the cluster clock", Unit::Seconds, offset);
+    registry.register_with_unit(
+        "time_behind",
+        "Longest time by which a shard that this node leads is behind the cluster clock",
+        Unit::Seconds,
+        ConstGauge::new(seconds(tally.time_behind_us.load(Ordering::Relaxed))),
+    );
+    registry.register(
+        "diverged_files",
+        "Number of backup files that this node saved because the other nodes had lost committed entries",
+        gauge(tally.diverged_files.load(Ordering::Relaxed)),
+    );
     registry.register(
         "policy_version",
         "Version of the latest policy set that the node has received",

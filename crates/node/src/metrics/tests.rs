@@ -259,6 +259,8 @@ fn member_exports_every_metric_in_both_formats() {
             "quorate_disk_free_bytes 1000",
             "quorate_disk_size_bytes 3000",
             "quorate_clock_offset_seconds -0.25",
+            "quorate_time_behind_seconds 0.0",
+            "quorate_diverged_files 0",
             "quorate_policy_version 7",
             "# TYPE quorate_cluster_version gauge",
             "quorate_cluster_version 2",

@@ -3,14 +3,22 @@
 //!
 //! `QUORATE_LONG=1` runs 200 power losses, and `QUORATE_SEED` selects other random choices.
 
+use std::process::Command;
+
+use quorate_client::admin::Admin;
+use quorate_core::Term;
 use quorate_tests::faults::faulty_node::Fault;
-use quorate_tests::harness::Cluster;
 use quorate_tests::harness::health::{agree, wait_for_leaders};
+use quorate_tests::harness::operator::{apply, yearly};
+use quorate_tests::harness::tool::end;
+use quorate_tests::harness::{Cluster, command};
 use quorate_tests::load::audit::Audit;
 use quorate_tests::load::background::{LIMIT, POLICY, verify_limits};
 use quorate_tests::load::batch::ask;
 use quorate_tests::random::{SeededRng, seed, times};
 use quorate_tests::wait::until;
+
+use crate::backup::quorate;
 
 /// Tiny log segments, so that power also fails during segment rollover and purging.
 const SMALL: [&str; 2] = ["--small", "4096"];
@@ -111,6 +119,61 @@ async fn replica_resets_if_the_majority_lost_committed_entries() {
     assert!(started_over, "no power loss made the majority lose committed entries");
     let (_cluster, admin, ..) = audit.close().await;
     agree(&admin).await;
+}
+
+/// Waits until the first shard has a leader, and returns its term.
+async fn term_of_leader(admin: &Admin) -> Term {
+    until("the shard has a leader", || async {
+        let status = admin.status().await.ok()?;
+        status.shards.first().filter(|shard| shard.leader.is_some()).map(|shard| shard.term)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn charges_that_a_majority_lost_to_old_disks_can_be_restored() {
+    let (mut cluster, old) = (Cluster::start(3), tempfile::tempdir().expect("a temporary directory"));
+    let admin = cluster.init(Some(1)).await;
+    apply(&admin, &yearly("year", 100)).await;
+    agree(&admin).await;
+    for node in [1, 2] {
+        cluster.pause(node);
+        let copy = old.path().join(node.to_string());
+        assert_eq!(end(Command::new("cp").arg("-a").arg(cluster.data_directory(node)).arg(copy)).code, 0);
+        cluster.resume(node);
+    }
+    // The first node must have stored that an entry is committed, which it does with a later one.
+    for _ in 0..3 {
+        let charged = quorate(&cluster, &["check", "year", "acme", "--cost", "7"]);
+        assert_eq!(charged.code, 0, "{charged:?}");
+        agree(&admin).await;
+    }
+    let term = agree(&admin).await.shards[0].term;
+    (0..3).for_each(|node| cluster.kill(node));
+    for node in [1, 2] {
+        std::fs::remove_dir_all(cluster.data_directory(node)).unwrap();
+        let copy = old.path().join(node.to_string());
+        assert_eq!(end(Command::new("cp").arg("-a").arg(copy).arg(cluster.data_directory(node))).code, 0);
+        cluster.restart(node);
+    }
+    // Otherwise the first node could win the next election.
+    while term_of_leader(&admin).await <= term {
+        lose_power(&mut cluster, &[1, 2]);
+    }
+    cluster.restart(0);
+    until("the state is saved", || async { cluster.log(0).contains("are saved in `diverged`").then_some(()) }).await;
+
+    let mut restored = Cluster::planned(1);
+    let files = std::fs::read_dir(cluster.data_directory(0).join("diverged")).unwrap();
+    let mut restore = command("quorated");
+    restore.arg("restore").args(files.map(|file| file.unwrap().path()));
+    let address = &restored.endpoints()[0];
+    restore.args(["--members", address, "--advertise", address, "--token", "after-the-loss", "--data-dir"]);
+    let output = end(restore.arg(restored.data_directory(0)));
+    assert_eq!(output.code, 0, "{output:?}");
+    restored.restart(0);
+    term_of_leader(&restored.admin()).await;
+    assert_eq!(quorate(&restored, &["peek", "year", "acme", "--json"]).json()["limits"][0]["remaining"], 79);
 }
 
 /// Shows that these tests can fail: with an fsync that persists nothing, they must detect lost charges.

@@ -47,6 +47,12 @@ pub(in crate::node) enum MemberError {
     )]
     ControlGroupDiverged(NodeId),
     #[error(
+        "other nodes have lost entries that are committed on this node, and saving them failed ({0}); this data \
+        directory may hold their only copy, so keep it: free disk space and start the node again, or run `quorated \
+        salvage` on it"
+    )]
+    DivergedStateNotSaved(#[source] io::Error),
+    #[error(
         "the snapshot of group {group} is lost, the log entries that it covered are purged, and none could be \
         fetched from another replica ({problem}); start the other nodes that hold this group, then restart this one"
     )]

@@ -9,11 +9,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_core::{BudgetStatus, Stamp};
+use quorate_core::{BudgetStatus, Micros, Stamp};
 use quorate_proto::v1::{self, NodeProblem};
 use tokio::time::Instant;
 
 use super::RunningMember;
+use super::recovery::saved_state;
 use crate::clock::lag;
 use crate::control::placement::pool;
 use crate::control::placement::repair::DISK_HUNG;
@@ -39,8 +40,10 @@ impl RunningMember {
         pool::add_ceilings(&state, self.identity().node, self.state_bytes(), &mut replicas);
         let time_ahead = time.and_then(|time| self.clock().time_ahead_problem(time));
         let pressure = Pressure::of(self.shares());
-        let advice: Vec<_> =
-            self.advice().chain(time_ahead).chain(self.time_behind()).chain(pressure.advice()).collect();
+        let behind = self.time_behind();
+        let entries_lost = saved_state::problem(self.metrics.diverged_files.load(Ordering::Relaxed));
+        let of_shards = [time_ahead, lag::advice(behind), lag::problem(behind), entries_lost];
+        let advice: Vec<_> = self.advice().chain(of_shards.into_iter().flatten()).chain(pressure.advice()).collect();
         let fitness = Some(self.fitness().status(Instant::now()));
         v1::NodeStatus {
             fitness,
@@ -66,16 +69,17 @@ impl RunningMember {
         }
     }
 
-    /// Returns advice if a shard that this node leads is catching up with the cluster clock.
-    fn time_behind(&self) -> Option<NodeProblem> {
+    /// Returns the longest time by which a shard that this node leads is behind the cluster clock.
+    fn time_behind(&self) -> Micros {
         let now = self.clock().now();
         let replicas = self.replicas();
         let led = replicas.values().filter(|replica| replica.group().leads());
-        lag::advice(led.map(|replica| replica.lag(now)).max()?)
+        led.map(|replica| replica.lag(now)).max().unwrap_or_default()
     }
 
     /// Collects the current values for the metrics endpoint.
     pub(in crate::node) fn reading(&self) -> MemberReading {
+        self.metrics.time_behind_us.store(self.time_behind().0, Ordering::Relaxed);
         MemberReading {
             status: self.status(),
             policies: Arc::clone(&self.state().policies),
@@ -182,9 +186,12 @@ impl RunningMember {
         while self.log.failed().borrow().is_none() {
             let sample = |files: &dyn Files| {
                 let transient = snapshots::transient_bytes(files).unwrap_or_default();
-                Ok((MemberFile::exists(files).ok(), files.space().ok(), transient))
+                Ok((MemberFile::exists(files).ok(), files.space().ok(), transient, saved_state::list(files).ok()))
             };
-            let (exists, space, transient) = self.env.disk.run(sample).await.unwrap_or_default();
+            let (exists, space, transient, saved) = self.env.disk.run(sample).await.unwrap_or_default();
+            if let Some(saved) = saved {
+                self.metrics.diverged_files.store(saved.len() as u64, Ordering::Relaxed);
+            }
             if exists == Some(false) {
                 return self.fail(format!(
                     "its data directory was emptied while it ran, so its acknowledged writes are lost: remove it with \

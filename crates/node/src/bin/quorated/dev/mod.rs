@@ -2,7 +2,8 @@
 //!
 //! Each node is a child process of this binary, with its own data directory and loopback port. The supervisor does only
 //! what an operator could do: it starts the nodes, initializes the cluster and applies the starter policies through the
-//! public admin API, and then monitors the processes and serves the HTTP API. Invariants:
+//! public admin API, and then monitors the processes, serves the HTTP API and ends any lag of the shards' time.
+//! Invariants:
 //!
 //! - A child never outlives the supervisor, even after `kill -9`: each child sets a parent-death signal
 //!   ([`parent`](crate::parent)). The kernel ties that signal to the thread that spawned the child, so the supervisor
@@ -23,12 +24,14 @@ mod directory;
 mod error;
 mod http;
 mod restart;
+mod time;
 
 use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, FromArgMatches as _};
+use quorate_client::admin::Admin;
 use quorate_core::text::number::whole_in;
 use quorate_tls::Tls;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -121,6 +124,8 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
     }
     let certificates = args.tls.then_some(certificates);
     let admin = certificates.as_ref().map(Certificates::admin).transpose()?;
+    let timekeeper = Admin::new(layout.addresses()).map_err(DevError::Client)?;
+    let timekeeper = admin.iter().cloned().fold(timekeeper, Admin::tls);
     let server = listener.map(|listener| http::serve(listener, &layout, certificates.as_ref())).transpose()?;
     let start = |number| Child::start(&directory, number, &args.logging_level, is_resumed, certificates.as_ref());
     let mut children: Vec<Child> = (1..=layout.nodes).map(start).collect();
@@ -153,7 +158,10 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
         exports: certificates.iter().flat_map(Certificates::exports).collect(),
         http: server.as_ref().map(|server| server.url().to_owned()),
     });
-    watch(&mut children, &mut stop, &cli).await;
+    tokio::select! {
+        () = watch(&mut children, &mut stop, &cli) => {}
+        never = time::follow_clock(timekeeper) => match never {},
+    }
     print_notice("dev: stopping");
     if let Some(server) = server {
         server.stop().await;

@@ -1,4 +1,6 @@
-//! Recovers replicas that lost their snapshot, or whose log diverged from their group's after a power failure.
+//! Recovers replicas that lost their snapshot, or whose log diverged from their group's because other nodes lost data.
+
+pub(super) mod saved_state;
 
 use std::sync::Arc;
 
@@ -8,7 +10,6 @@ use tokio::time::Instant;
 
 use super::RunningMember;
 use super::error::MemberError;
-use crate::caps;
 use crate::control::ShardInfo;
 use crate::disk::is_out_of_space;
 use crate::log::{GroupLog, Log};
@@ -17,24 +18,35 @@ use crate::raft::messages::Message as _;
 use crate::raft::snapshots::SnapshotFiles;
 use crate::raft::types::{LogId, SnapshotMeta};
 use crate::transport::{SnapshotOut, Transport};
+use crate::{caps, settings};
 
 impl RunningMember {
     /// Resets each replica that has committed entries which the rest of its group has lost, so that it restarts from
     /// the group's log. Fails if that happened in the control group.
+    ///
+    /// The node's state is saved first, unless the operator has accepted such losses by syncing at intervals.
     pub(super) async fn reset_diverged_replicas(&self) -> Result<(), MemberError> {
         let me = self.identity().node;
         if self.control.divergence().borrow().is_some() {
+            // After a restart, the group's leader could overwrite the entries with a snapshot.
+            self.save_state(GroupId::CONTROL).await.map_err(MemberError::DivergedStateNotSaved)?;
             return Err(MemberError::ControlGroupDiverged(me));
         }
         for (&shard, replica) in self.replicas().iter() {
             let Some(divergence) = *replica.group().divergence().borrow() else { continue };
             let group = GroupId::from(shard);
+            let cause = if self.settings.log.sync == settings::Sync::Interval {
+                "too many nodes lost power before syncing them"
+            } else {
+                self.save_state(group).await.map_err(MemberError::DivergedStateNotSaved)?;
+                "other nodes came back with old data"
+            };
             tracing::error!(
                 node = me.0,
                 group = group.0,
                 index = divergence.0,
-                "the group lost entries that were committed on this node, because too many nodes lost power before \
-                 syncing them; this replica starts over from the group's log"
+                "the group lost entries that were committed on this node, because {cause}; this replica starts over \
+                 from the group's log"
             );
             self.stop_replica(shard, replica).await;
             self.log.group(group).reset_committed();
