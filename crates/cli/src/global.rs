@@ -63,7 +63,7 @@ pub struct Global {
 }
 
 /// Help heading for the options that every command accepts.
-const COMMON_HEADING: &str = "Common options";
+pub(crate) const COMMON_HEADING: &str = "Common options";
 
 /// The addresses on which `quorated dev` runs its nodes.
 const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7600,7601,7602";

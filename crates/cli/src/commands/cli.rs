@@ -1,16 +1,19 @@
 //! The top-level command line of `quorate`. Clap takes the help text from the doc comments.
 
+use std::ffi::OsString;
+
+use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{Arg, ArgAction, ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use super::{
     adjust, audit, backtest, bench, block, cert, check, cluster, completions, context, correct, credits, debug, erase,
-    explain, keys, man, node, overrides, permit, plan, policy, request, reserve, reset, shard, snapshot, token, top,
-    unblock, usage,
+    examples, explain, keys, man, node, overrides, permit, plan, policy, request, reserve, reset, shard, snapshot,
+    token, top, unblock, usage,
 };
 use crate::exit;
-use crate::global::Global;
-use crate::output::note;
+use crate::global::{COMMON_HEADING, Global};
+use crate::output::{Format, note};
 
 /// The parsed command line of `quorate`.
 #[derive(Debug, Parser)]
@@ -25,25 +28,78 @@ pub struct Cli {
     pub command: Command,
 }
 
+/// The subcommands of `cluster` that also work without that word.
+const CLUSTER_SHORTCUTS: [&str; 2] = ["status", "health"];
+/// Names of subcommands, each with another that a user may guess.
+const SYNONYMS: [(&str, &str); 2] = [("ls", "list"), ("rm", "remove")];
+/// The flag that is short for `--output json`.
+const JSON: &str = "json";
+
 impl Cli {
     /// Parses the arguments of this process, and warns on standard error about those that are ambiguous.
     ///
     /// # Errors
     /// Returns clap's error if the arguments are invalid, or if they request help or the version.
     pub fn read() -> Result<Cli, clap::Error> {
-        let mut matches = Cli::command().try_get_matches()?;
-        let endpoints_from_flag = matches.value_source("endpoints") == Some(ValueSource::CommandLine);
-        let warnings = match matches.subcommand() {
-            Some(("check" | "peek", args)) => check::ambiguous_limits(args),
-            _ => Vec::new(),
-        };
-        let mut cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut Cli::command()))?;
-        cli.global.endpoints_from_flag = endpoints_from_flag;
-        for warning in warnings {
-            note(&format!("quorate: warning: {warning}"));
+        Cli::read_from(std::env::args_os())
+    }
+
+    pub(super) fn read_from(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Cli, clap::Error> {
+        let mut definition = Cli::definition();
+        let matches = definition.try_get_matches_from_mut(args)?;
+        let cli = Cli::from_matches(&matches).map_err(|error| error.format(&mut definition))?;
+        if let Some(("check" | "peek", args)) = matches.subcommand() {
+            for warning in check::ambiguous_limits(args) {
+                note(&format!("quorate: warning: {warning}"));
+            }
         }
         Ok(cli)
     }
+
+    /// Returns the whole command line: the derived one, with its short forms and examples.
+    pub(super) fn definition() -> clap::Command {
+        let json = Arg::new(JSON).long(JSON).action(ArgAction::SetTrue).global(true);
+        let json = json.help("Short for --output json").help_heading(COMMON_HEADING);
+        let root = examples::attach(add_synonyms(Cli::command())).arg(json);
+        let cluster = root.find_subcommand("cluster").expect("`cluster` is a subcommand");
+        let shortcut = |name| {
+            let command = cluster.find_subcommand(name).expect("a shortcut names a subcommand of `cluster`").clone();
+            command.about(format!("Short for `cluster {name}`")).display_order(cluster.get_display_order())
+        };
+        let shortcuts = CLUSTER_SHORTCUTS.map(shortcut);
+        root.subcommands(shortcuts)
+    }
+
+    fn from_matches(matches: &ArgMatches) -> Result<Cli, clap::Error> {
+        let command = match matches.subcommand_name() {
+            Some(name) if CLUSTER_SHORTCUTS.contains(&name) => {
+                Command::Cluster(cluster::ClusterCommand::from_arg_matches(matches)?)
+            }
+            _ => Command::from_arg_matches(matches)?,
+        };
+        let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+        let mut global = Global::from_arg_matches(matches)?;
+        global.endpoints_from_flag = is_given("endpoints");
+        if matches.get_flag(JSON) {
+            // Clap would miss the conflict if a subcommand stands between the two flags.
+            if is_given("output") && global.output != Format::Json {
+                let message = "--json cannot be used with another --output format";
+                return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
+            }
+            global.output = Format::Json;
+        }
+        Ok(Cli { global, command })
+    }
+}
+
+/// Gives `command` and all commands below it their [`SYNONYMS`].
+fn add_synonyms(mut command: clap::Command) -> clap::Command {
+    for (name, synonym) in SYNONYMS {
+        if command.get_name() == name && !command.get_all_aliases().any(|alias| alias == synonym) {
+            command = command.alias(synonym);
+        }
+    }
+    command.mut_subcommands(add_synonyms)
 }
 
 /// The subcommands of `quorate`.
@@ -148,4 +204,44 @@ pub enum Command {
     /// Remove all that the cluster holds under a key
     #[command(display_order = 5)]
     Erase(erase::EraseArgs),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(line: &str) -> Result<String, ErrorKind> {
+        let cli = Cli::read_from(["quorate"].into_iter().chain(line.split(' '))).map_err(|error| error.kind())?;
+        Ok(format!("{:?} {:?} {:?}", cli.global.output, cli.global.endpoints, cli.command))
+    }
+
+    #[test]
+    fn definition_is_consistent() {
+        Cli::definition().debug_assert();
+    }
+
+    #[test]
+    fn guess_means_the_same_as_the_full_form() {
+        for (guess, full) in [
+            ("status", "cluster status"),
+            ("--endpoints a:1 health --probe --json", "cluster health --probe -o json --endpoints a:1"),
+            ("--json policy list", "policy ls -o json"),
+            ("node --json list -o json", "node ls -o json"),
+            ("shard list", "shard ls"),
+            ("token list", "token ls"),
+            ("policy remove api", "policy rm api"),
+        ] {
+            assert_eq!(parse(guess), Ok(parse(full).unwrap()), "{guess}");
+        }
+    }
+
+    #[test]
+    fn contradicting_or_incomplete_guess_is_refused() {
+        for line in ["-o csv usage ls api --json", "--json status -o table", "policy apply a.toml -f b.toml"] {
+            assert_eq!(parse(line), Err(ErrorKind::ArgumentConflict), "{line}");
+        }
+        for line in ["policy apply", "policy validate"] {
+            assert_eq!(parse(line), Err(ErrorKind::MissingRequiredArgument), "{line}");
+        }
+    }
 }

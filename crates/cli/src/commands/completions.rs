@@ -1,6 +1,6 @@
 //! `quorate completions`: prints a shell completion script.
 
-use clap::{Args, CommandFactory as _};
+use clap::Args;
 use clap_complete::Shell;
 
 use crate::commands::cli::Cli;
@@ -22,7 +22,7 @@ pub struct CompletionsArgs {
 /// Fails if standard output cannot be written.
 pub fn run(args: CompletionsArgs) -> Outcome {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "quorate", &mut script);
+    clap_complete::generate(args.shell, &mut Cli::definition(), "quorate", &mut script);
     print(&String::from_utf8_lossy(&script))?;
     Ok(Code::Ok)
 }

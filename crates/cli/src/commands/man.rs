@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use clap::{Args, CommandFactory as _};
+use clap::Args;
 
 use crate::commands::cli::Cli;
 use crate::exit::{Code, Failure, Outcome};
@@ -23,7 +23,7 @@ pub struct ManArgs {
 /// Fails if the directory or a page cannot be written.
 pub fn run(ManArgs { directory }: ManArgs) -> Outcome {
     fs::create_dir_all(&directory)
-        .and_then(|()| clap_mangen::generate_to(Cli::command(), &directory))
+        .and_then(|()| clap_mangen::generate_to(Cli::definition(), &directory))
         .map_err(|error| Failure::failed(format!("cannot write the pages to {}: {error}", directory.display())))?;
     Ok(Code::Ok)
 }

@@ -15,6 +15,7 @@ pub mod correct;
 pub mod credits;
 pub mod debug;
 pub mod erase;
+mod examples;
 pub mod explain;
 mod key_warnings;
 pub mod keys;
@@ -77,6 +78,11 @@ pub fn run(cli: Cli) -> Outcome {
     };
     let warnings = key_warnings::find(&global, &command);
     let outcome = dispatch(&global, command);
+    if global.cluster.has_stale_read() {
+        output::note(
+            "quorate: warning: no endpoint is in contact with a majority of the cluster, so this may lack recent changes",
+        );
+    }
     // No other failure comes from the choice of the key.
     if outcome.as_ref().err().is_none_or(|failure| failure.code == Code::NotFound) {
         for warning in warnings {

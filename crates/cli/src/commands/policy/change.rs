@@ -18,7 +18,7 @@ use crate::views::policy::{AppliedView, ChangeView, ChangesView, ResetView};
 use crate::{connect, policies};
 
 pub(super) async fn apply(global: &Global, mut args: ApplyArgs) -> Outcome {
-    let (name, mut file) = (policies::name(&args.file.file), policies::read_file(&args.file.file)?);
+    let (name, mut file) = (policies::name(args.file.path()), policies::read_file(args.file.path())?);
     if file.defs.is_empty() && ((file.overrides.is_empty() && file.plans.is_empty()) || args.prune) {
         return Err(Failure::failed(format!(
             "{name} contains no policies; to remove policies, use `quorate policy rm`"
@@ -173,6 +173,7 @@ fn show_changes(global: &Global, mut policies: ChangesView, overrides: OverrideP
     let view = AppliedView { policies, overrides: overrides.edits, resets: ResetView::of_all(&apply.policies, now()) };
     show(global.output, &view)?;
     warn(&view.policies.warnings);
+    warn(overrides.left_over.as_slice());
     warn(&raised_capacities(&view.policies, &apply.policies));
     warn(&option_warnings(&apply.policies));
     Ok(Code::Ok)

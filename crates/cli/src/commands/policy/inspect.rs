@@ -8,7 +8,7 @@ use quorate_core::{PolicyDef, PolicyVersion};
 
 use super::overrides::OverridePlan;
 use super::warnings::{option_warnings, warn};
-use super::{DiffArgs, GetArgs};
+use super::{DiffArgs, GetArgs, VersionOrFile};
 use crate::diagnose::shard_names;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
@@ -103,15 +103,22 @@ fn narrow(PolicyRevision { record, edits, .. }: &mut PolicyRevision, names: &[St
 }
 
 pub(super) async fn diff(global: &Global, args: DiffArgs) -> Outcome {
-    let view = match &args.file {
+    let (from, file) = match args.from {
+        Some(VersionOrFile::File(file)) => (None, Some(file)),
+        Some(VersionOrFile::Version(from)) => (Some(from), args.file),
+        None => (None, args.file),
+    };
+    let view = match &file {
+        Some(_) if args.to.is_some() => return Err(Failure::usage("a file is compared with the active policies only")),
         Some(file) => diff_file(global, file, args.prune).await?,
+        None if args.prune => return Err(Failure::usage("--prune needs a policy file")),
         None => {
             let admin = connect::admin(global)?;
             let to = match args.to {
                 Some(to) => admin.policies().list().at_version(PolicyVersion(to)).await?,
                 None => admin.policies().list().await?,
             };
-            let from = match args.from {
+            let from = match from {
                 Some(from) => from,
                 None => before_last_change(&admin, to.version().0).await?,
             };
@@ -143,7 +150,9 @@ async fn diff_file(global: &Global, path: &Path, prune: bool) -> Result<DiffView
     connect::keep_shared_plans(global, &mut file.defs, active.as_slice()).await?;
     let mut changes = EditView::between(active.as_slice(), &file.defs);
     changes.retain(|edit| prune || edit.change != "removed");
-    let mut overrides = OverridePlan::new(global, &name, &file, prune).await?.edits;
+    let plan = OverridePlan::new(global, &name, &file, prune).await?;
+    warn(plan.left_over.as_slice());
+    let mut overrides = plan.edits;
     overrides.retain(|edit| edit.is_change());
     warn(&option_warnings(&file.defs));
     Ok(DiffView { from: active.version().0, to: None, file: Some(name), changes, overrides })

@@ -6,12 +6,12 @@ mod inspect;
 mod overrides;
 mod warnings;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
-use quorate_core::Stamp;
 use quorate_core::text::number::whole_in;
+use quorate_core::{Stamp, UnitsError};
 
 use self::warnings::{key_warnings, option_warnings, plan_warnings, warn};
 use crate::commands::runtime::block_on;
@@ -49,10 +49,20 @@ pub enum PolicyCommand {
 
 /// The policy file argument.
 #[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
 pub struct FileArgs {
     /// Policy file, or - for standard input
+    #[arg(value_name = "FILE")]
+    path: Option<PathBuf>,
+    /// The same as FILE
     #[arg(short, long, value_name = "FILE")]
-    file: PathBuf,
+    file: Option<PathBuf>,
+}
+
+impl FileArgs {
+    fn path(&self) -> &Path {
+        self.path.as_deref().or(self.file.as_deref()).expect("clap requires one of the two")
+    }
 }
 
 /// The options of every command that changes policies.
@@ -76,7 +86,7 @@ struct ChangeArgs {
 pub struct ApplyArgs {
     #[command(flatten)]
     file: FileArgs,
-    /// Also remove every policy that is not in the file
+    /// Also remove every policy that is not in the file; such overrides stay, with a warning
     #[arg(long)]
     prune: bool,
     /// Show what would change without changing anything
@@ -116,18 +126,35 @@ pub struct RmArgs {
 /// Arguments of `policy diff`.
 #[derive(Debug, Args)]
 pub struct DiffArgs {
-    /// Version of the first policy set [default: the one before the active set]
-    #[arg(value_parser = whole_in(0..=u64::MAX))]
-    from: Option<u64>,
+    /// Version of the first policy set, or a policy file as for --file [default: the set before the active one]
+    #[arg(value_parser = VersionOrFile::parse)]
+    from: Option<VersionOrFile>,
     /// Version of the second policy set [default: the active set]
     #[arg(value_parser = whole_in(0..=u64::MAX))]
     to: Option<u64>,
     /// Show what applying this policy file would change; - for standard input
     #[arg(short, long, value_name = "FILE", conflicts_with = "from")]
     file: Option<PathBuf>,
-    /// Also show the policies that are not in the file
-    #[arg(long, requires = "file")]
+    /// Also show the policies that are not in the file, and warn of such overrides
+    #[arg(long)]
     prune: bool,
+}
+
+/// The first argument of `policy diff`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum VersionOrFile {
+    Version(u64),
+    File(PathBuf),
+}
+
+impl VersionOrFile {
+    /// Takes `text` for a file only if it is no version and looks like a file, so that a mistyped version is reported.
+    fn parse(text: &str) -> Result<VersionOrFile, UnitsError> {
+        match whole_in(0..=u64::MAX)(text) {
+            Err(_) if text == "-" || text.ends_with(".toml") || Path::new(text).exists() => Ok(Self::File(text.into())),
+            version => version.map(Self::Version),
+        }
+    }
 }
 
 /// Arguments of `policy rollback`.
@@ -150,8 +177,8 @@ pub struct RollbackArgs {
 pub fn run(global: &Global, command: PolicyCommand) -> Outcome {
     match command {
         PolicyCommand::Validate(args) => {
-            let file = policies::read_file(&args.file)?;
-            show(global.output, &CheckedView::new(policies::name(&args.file), &file, now()))?;
+            let file = policies::read_file(args.path())?;
+            show(global.output, &CheckedView::new(policies::name(args.path()), &file, now()))?;
             warn(&option_warnings(&file.defs));
             warn(&key_warnings(&file.overrides));
             warn(&plan_warnings(&file));

@@ -10,6 +10,7 @@ use quorate_core::{AlgorithmDef, Micros, PolicyDef, PolicyVersion, Rate};
 use tokio::task::LocalSet;
 use tokio::time::sleep;
 
+use super::VersionOrFile;
 use super::compare_and_swap::{Preview, RetryOn, update};
 use super::warnings::{key_warnings, option_warnings, raised_capacities, removal_warning, with_removal_warning};
 use crate::caps::LISTED_ITEMS;
@@ -215,4 +216,13 @@ fn override_keys_of_a_file_that_match_nothing_are_warned_of() {
         warnings.len() == 2 && warnings[0].contains("wildcard") && warnings[1].contains("whitespace"),
         "{warnings:?}"
     );
+}
+
+#[test]
+fn first_argument_of_diff_is_a_version_or_looks_like_a_file() {
+    assert_eq!(VersionOrFile::parse("7"), Ok(VersionOrFile::Version(7)));
+    for file in ["-", "missing.toml", "/dev/null"] {
+        assert_eq!(VersionOrFile::parse(file), Ok(VersionOrFile::File(file.into())));
+    }
+    VersionOrFile::parse("v7").unwrap_err();
 }

@@ -1,0 +1,99 @@
+//! The examples in the help of the most used commands.
+//!
+//! They use the policies of `quorated dev`, so that a reader can paste them. A process test runs those that leave the
+//! nodes alone, in this order.
+
+use std::fmt::Write as _;
+
+use clap::Command;
+
+/// Each example's arguments and purpose. Its first words select the command whose help shows it.
+const EXAMPLES: &[(&str, &str)] = &[
+    ("check per-user alice", "Charge one request"),
+    ("check per-user alice --cost 5 --also daily-export=acme", "Charge two limits, or neither"),
+    ("peek per-user alice --cost 10", "Ask whether 10 units would be granted"),
+    ("adjust per-user alice 20", "Record 20 units that are already used"),
+    ("explain alice", "Show a key under all policies"),
+    ("explain alice --policy login", "Show it under one"),
+    ("block login mallory 10m", "Deny a key for ten minutes"),
+    ("unblock login mallory", "Let the key try again"),
+    ("reset login alice", "Forget a user's failed logins"),
+    ("override set daily-export acme --limit 100 --for 24h --reason migration", "Raise one key's limit for a day"),
+    ("override set login mallory --limit 0", "Ban a key"),
+    ("override ls --policy login", "List the overrides of one policy"),
+    ("override rm login mallory", "Lift a ban"),
+    ("keys top --denied --window 10m", "Find the keys with the most denials in ten minutes"),
+    ("top --once --json", "Print one interval, for a script"),
+    ("policy validate policies.toml", "Check a file before you commit it"),
+    ("policy diff policies.toml", "Show what a file would change"),
+    ("policy diff", "Show the last change"),
+    ("policy apply policies.toml -m launch", "Add or change the policies in a file"),
+    ("policy apply policies.toml --prune --dry-run", "Show what would change if the file replaced all policies"),
+    ("policy ls --json", "List the policies, for a script"),
+    ("policy get login", "Print one policy as a file"),
+    ("policy rollback --dry-run", "Show what undoing the last change would do"),
+    ("cluster status --json", "Show nodes and shards, for a script"),
+    ("cluster health", "List the problems, with what to do"),
+    ("cluster health --probe", "Also send a check to every shard"),
+    ("cluster init --nodes a.internal:7600,b.internal:7600,c.internal:7600", "Create a cluster of three nodes"),
+    ("node drain n3", "Stop a node for maintenance"),
+    ("node remove n3", "Remove a node for good"),
+    ("snapshot save quorate.backup", "Write one backup"),
+    ("snapshot save . --keep 7", "Back up into this directory, and keep the newest seven"),
+    (
+        "token create shop --role client --policy 'shop-*' --expires 90d",
+        "Let a service check its own policies for 90 days",
+    ),
+    ("audit --action policy --since 7d", "Show the policy changes of the last week"),
+];
+
+/// Adds the examples to the help of the commands below `root`.
+pub(super) fn attach(root: Command) -> Command {
+    root.mut_subcommands(|command| attach_below("", command))
+}
+
+/// Adds the examples to `command` or its subcommands. `parents` holds the words before its name.
+fn attach_below(parents: &str, command: Command) -> Command {
+    let words = format!("{parents}{} ", command.get_name());
+    if command.has_subcommands() {
+        return command.mut_subcommands(|command| attach_below(&words, command));
+    }
+    let mut text = String::new();
+    for (line, purpose) in EXAMPLES.iter().filter(|(line, _)| format!("{line} ").starts_with(&words)) {
+        let _ = write!(text, "\n  # {purpose}\n  quorate {line}");
+    }
+    if text.is_empty() {
+        return command;
+    }
+    let notes = command.get_after_help().map(|notes| format!("{notes}\n\n")).unwrap_or_default();
+    command.after_help(format!("{notes}Examples:{text}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::commands::cli::Cli;
+
+    #[test]
+    fn every_example_parses_and_is_in_the_help_of_its_command() {
+        let mut commands = BTreeSet::new();
+        let root = Cli::definition();
+        for (line, _) in EXAMPLES {
+            let words = || line.split(' ').map(|word| word.trim_matches('\''));
+            if let Err(error) = Cli::read_from(["quorate"].into_iter().chain(words())) {
+                panic!("{line}: {error}");
+            }
+            let (mut command, mut path) = (&root, Vec::new());
+            for word in words() {
+                let Some(subcommand) = command.find_subcommand(word) else { break };
+                command = subcommand;
+                path.push(word);
+            }
+            assert!(command.get_after_help().is_some_and(|help| help.to_string().contains(line)), "{line}");
+            commands.insert(path);
+        }
+        assert!(commands.len() >= 20, "{commands:?}");
+    }
+}
