@@ -1,6 +1,7 @@
 //! Collects the files of a bundle. A call that fails is recorded, and the others go on.
 
 use std::collections::BTreeSet;
+use std::env::consts::{ARCH, OS};
 
 use jiff::Timestamp;
 use quorate_client::admin::{Admin, NodeDiagnostics, NodeReport, NodeSetting};
@@ -25,6 +26,7 @@ type Report = NodeReport<NodeDiagnostics>;
 struct Manifest {
     created_at: String,
     tool_version: &'static str,
+    tool_platform: String,
     endpoints: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster_version: Option<u32>,
@@ -47,6 +49,7 @@ pub(crate) async fn collect(global: &Global, time: Timestamp) -> Result<Bundle, 
     let mut manifest = Manifest {
         created_at: time.strftime("%FT%TZ").to_string(),
         tool_version: env!("CARGO_PKG_VERSION"),
+        tool_platform: format!("{ARCH}-{OS}"),
         endpoints: global.nodes(),
         cluster_version: None,
         nodes: Vec::new(),
@@ -132,7 +135,17 @@ fn add_nodes(bundle: &mut Bundle, mut reports: Vec<Report>) {
         let directory = directory(node.id.0, &node.address);
         bundle.add(format!("{directory}/settings.toml"), report.settings.iter().map(setting_line).collect());
         bundle.add(format!("{directory}/metrics.txt"), escape::lines(&report.metrics).into_owned());
+        // A node of an earlier release reports neither, and an empty file would claim that it has had no warnings.
+        if !report.build.is_empty() {
+            let build = [format!("build: {}", report.build), format!("platform: {}", report.platform)];
+            bundle.add(format!("{directory}/build.txt"), escaped_lines(&build));
+            bundle.add(format!("{directory}/warnings.txt"), escaped_lines(&report.warnings));
+        }
     }
+}
+
+fn escaped_lines(lines: &[String]) -> String {
+    lines.iter().map(|line| escape::line(line) + "\n").collect()
 }
 
 /// Returns a node's directory. The address comes from the node, so it must not be able to name another path.

@@ -1,8 +1,8 @@
 //! The archive of `quorate debug bundle`.
 //!
 //! Invariant: the archive holds no secret and no key text, because the calls that return them are never made: those
-//! for overrides, hot keys, tokens, backups and the audit log. Nor does it hold this tool's own options, apart from the
-//! endpoints.
+//! for overrides, hot keys, tokens, backups and the audit log. The nodes filter their own warnings. Nor does it hold
+//! this tool's own options, apart from the endpoints.
 
 mod collect;
 

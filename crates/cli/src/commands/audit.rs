@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use quorate_client::admin::AuditQuery;
 use quorate_core::text::number::whole_in;
 
@@ -27,6 +28,9 @@ pub struct AuditArgs {
     /// Show only the actions of this certificate or token
     #[arg(long, value_name = "NAME")]
     principal: Option<String>,
+    /// Show only the actions on this key, such as its blocks, resets, overrides and plans
+    #[arg(long, value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
+    key: Option<String>,
 }
 
 /// Runs `audit`.
@@ -36,9 +40,18 @@ pub struct AuditArgs {
 pub async fn run(global: &Global, args: AuditArgs) -> Outcome {
     let mut query = AuditQuery::default();
     (query.limit, query.max_age, query.action, query.principal) = (args.limit, args.since, args.action, args.principal);
+    let has_key = args.key.is_some();
+    if let Some(key) = args.key {
+        query.key = Some(Box::pin(connect::counted_key(global, None, key)).await);
+    }
     let entries: Vec<EntryView> = connect::admin(global)?.audit(query).await?.into_iter().map(Into::into).collect();
     if entries.is_empty() {
         note("quorate: no entry in the audit log matches");
+        if has_key {
+            note(
+                "quorate: denials are not audited: see `quorate explain`, or the nodes' logs with logging.denied_keys",
+            );
+        }
     }
     show(global.output, &AuditView { entries })?;
     Ok(Code::Ok)

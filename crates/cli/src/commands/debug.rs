@@ -15,7 +15,7 @@ use crate::output::{note, show};
 #[derive(Debug, Subcommand)]
 #[non_exhaustive]
 pub enum DebugCommand {
-    /// Write status, health, policies, and each node's settings and metrics to one archive
+    /// Write status, health, policies, and each node's settings, metrics and recent warnings to one archive
     Bundle(BundleArgs),
 }
 
@@ -23,7 +23,7 @@ pub enum DebugCommand {
 #[derive(Debug, Args)]
 #[non_exhaustive]
 #[command(after_help = "The archive holds no secret, token or key. It does hold policy names and descriptions, file \
-                        paths, and the addresses of nodes and of insecure callers.")]
+                        paths, and the addresses of nodes and of insecure or refused callers.")]
 pub struct BundleArgs {
     /// Archive to write [default: quorate-debug-TIME.tar.gz]
     #[arg(value_name = "FILE")]

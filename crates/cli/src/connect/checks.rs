@@ -7,7 +7,8 @@ use quorate_client::{
 };
 use quorate_core::{LimitOptions, Micros};
 
-use super::clients::client;
+use super::clients::{admin, client};
+use crate::credentials::Settings;
 use crate::exit::Failure;
 use crate::global::Global;
 use crate::human::micros;
@@ -68,6 +69,11 @@ pub(crate) async fn reset(global: &Global, policy: &str, key: &str) -> Result<Re
 /// Blocks `key` under `policy`, and returns the time until its block ends.
 pub(crate) async fn block(global: &Global, policy: &str, key: &str, duration: Duration) -> Result<Duration, Failure> {
     validated(limit(policy, key).into())?;
+    let Settings { token, token_file, tls_cert, .. } = &global.credentials.settings;
+    if token.is_none() && token_file.is_none() && tls_cert.is_none() {
+        // Without a role, only the operator's API tells the cluster to audit a short block.
+        return Ok(admin(global)?.block(policy, key, duration).await?);
+    }
     let client = client(global).await?;
     let done = client.block(policy, key, duration).deadline(global.timeout).await;
     client.close().await;

@@ -31,6 +31,8 @@ pub struct AuditQuery {
     pub action: Option<String>,
     /// The principal, with or without its prefix `cert:` or `token:`.
     pub principal: Option<String>,
+    /// The key that the entry names, byte for byte.
+    pub key: Option<String>,
 }
 
 /// One entry in the audit log. Its text may come from users, so escape it before you display it.
@@ -49,7 +51,7 @@ pub struct AuditEntry {
     pub action: String,
     /// The policies, node, shard or token that the action concerns.
     pub target: String,
-    /// The key of an override, a reset or an adjustment. Otherwise empty.
+    /// The key of an action on one key, such as an override, a reset or a block. Otherwise empty.
     pub key: String,
     /// Further details, for people.
     pub detail: String,
@@ -61,9 +63,9 @@ impl Admin {
     /// # Errors
     /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the cluster version is below 3.
     pub async fn audit(&self, query: AuditQuery) -> Result<Vec<AuditEntry>, Error> {
-        // On the wire, 0 means no limit.
+        // On the wire, 0 means no limit. The log is small, so keys are compared here, which works with any release.
         let request = v1::AuditListRequest {
-            limit: query.limit.map_or(0, |limit| limit.max(1)),
+            limit: query.limit.filter(|_| query.key.is_none()).map_or(0, |limit| limit.max(1)),
             max_age_us: query.max_age.map_or(0, |age| u64::try_from(age.as_micros()).unwrap_or(u64::MAX).max(1)),
             action: query.action.unwrap_or_default(),
             principal: query.principal.unwrap_or_default(),
@@ -80,6 +82,7 @@ impl Admin {
             detail: entry.detail,
         };
         let limit = query.limit.map_or(usize::MAX, |limit| limit as usize);
-        Ok(list.await?.entries.into_iter().take(limit).map(entry).collect())
+        let has_key = |entry: &v1::AuditEntry| query.key.as_ref().is_none_or(|key| *key == entry.key);
+        Ok(list.await?.entries.into_iter().filter(has_key).take(limit).map(entry).collect())
     }
 }

@@ -87,7 +87,7 @@ pub struct PolicyActivity {
     pub latency: Vec<u64>,
 }
 
-/// A node's settings and metrics, which contain no key and no secret. Returned by [`Admin::diagnostics`].
+/// A node's settings, metrics and warnings, which contain no key and no secret. Returned by [`Admin::diagnostics`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeDiagnostics {
@@ -95,6 +95,12 @@ pub struct NodeDiagnostics {
     pub settings: Vec<NodeSetting>,
     /// The metrics, in the Prometheus text format.
     pub metrics: String,
+    /// The node's release and the way it was compiled, for people. Empty if its release does not report that.
+    pub build: String,
+    /// The node's operating system, CPUs and memory, for people. Empty if its release does not report them.
+    pub platform: String,
+    /// The latest warnings and errors in the node's log, oldest first, without the parts that could hold a key.
+    pub warnings: Vec<String>,
 }
 
 /// One setting of a node.
@@ -196,8 +202,15 @@ impl NodeActivity {
 
 impl NodeDiagnostics {
     fn from_proto(report: Report) -> Option<NodeDiagnostics> {
-        let Report::Diagnostics(v1::NodeDiagnostics { settings, metrics }) = report else { return None };
+        let Report::Diagnostics(diagnostics) = report else { return None };
+        let v1::NodeDiagnostics { settings, metrics, build, platform, warnings } = diagnostics;
         let setting = |v1::NodeSetting { name, value, source }| NodeSetting { name, value, source };
-        Some(NodeDiagnostics { settings: settings.into_iter().map(setting).collect(), metrics })
+        Some(NodeDiagnostics {
+            settings: settings.into_iter().map(setting).collect(),
+            metrics,
+            build,
+            platform,
+            warnings,
+        })
     }
 }

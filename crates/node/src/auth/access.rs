@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use http::Extensions;
 use quorate_core::Stamp;
-use quorate_proto::v1::AuditEntry;
+use quorate_proto::v1::{AuditEntry, NodeStatus};
 use quorate_tls::{KeyFingerprint, Role};
 use tokio::time::sleep;
 use tonic::Status;
 
+use super::advice::Cause;
 use super::audit::Action;
 use super::context::Context;
 use super::principal::Principal;
@@ -107,12 +108,55 @@ impl Access {
 
     /// Checks that the caller has `permission`.
     pub(crate) fn require(&self, permission: Permission) -> Result<(), Status> {
-        self.principal().map_or(Ok(()), |principal| principal.require(permission))
+        let permitted = self.principal().map_or(Ok(()), |principal| principal.require(permission));
+        permitted.inspect_err(|_| self.note_forbidden(Cause::Role))
     }
 
     /// Checks that the caller's patterns allow `policy`.
     pub(crate) fn permit_policy(&self, policy: &str) -> Result<(), Status> {
-        self.principal().map_or(Ok(()), |principal| principal.permit_policy(policy))
+        let permitted = self.principal().map_or(Ok(()), |principal| principal.permit_policy(policy));
+        permitted.inspect_err(|_| self.note_forbidden(Cause::Patterns))
+    }
+
+    fn note_forbidden(&self, cause: Cause) {
+        if let (Some(call), Some(principal)) = (&self.0, self.principal()) {
+            call.context.note_forbidden(principal, cause, call.address);
+        }
+    }
+
+    /// Returns whether the caller's credentials are those of an operator or an admin, whose blocks are all audited.
+    pub(crate) fn is_operator(&self) -> bool {
+        self.principal().is_some_and(Principal::is_privileged)
+    }
+
+    /// Removes from a node's status the advice about principals that are not of the caller's team.
+    pub(crate) fn hide_foreign_advice(&self, node: &mut NodeStatus) {
+        for advice in std::mem::take(&mut node.advice_details) {
+            if advice.principal.is_empty() || self.may_know_of(&advice.principal) {
+                node.advice_details.push(advice);
+            } else {
+                let text = advice.to_string();
+                node.advice.retain(|other| *other != text);
+            }
+        }
+    }
+
+    /// Returns whether `principal` is the caller, or has tokens that all lie within the caller's patterns.
+    fn may_know_of(&self, principal: &str) -> bool {
+        if !self.has_patterns() || principal == self.name() {
+            return true;
+        }
+        let (Some(name), Some(state)) = (principal.strip_prefix("token:"), self.state()) else { return false };
+        let own = self.scope().patterns();
+        // A `?` of the caller must not stand for a `*` of the token.
+        let starred = Vec::from_iter(own.iter().filter(|pattern| !pattern.contains('?')).cloned());
+        let is_within = |pattern: &String| match pattern.contains('*') {
+            true => own.contains(pattern) || (!starred.is_empty() && Scope::new(&starred).covers(pattern)),
+            false => self.scope().covers(pattern),
+        };
+        let mut tokens = state.tokens.iter().filter(|token| token.info.name == name).peekable();
+        tokens.peek().is_some()
+            && tokens.all(|token| !token.info.policies.is_empty() && token.info.policies.iter().all(is_within))
     }
 
     /// Returns whether the caller's session IDs are encrypted. Those of nodes are not, so that a node keeps its

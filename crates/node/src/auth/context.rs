@@ -1,12 +1,15 @@
-//! The parts of the node that an open call needs: the control state, the clock and the audit queue.
+//! The parts of the node that an open call needs: the control state, the clock, the audit queue and the known callers.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use quorate_core::Stamp;
 use quorate_tls::KeyFingerprint;
 use tonic::Status;
 
+use super::advice::{Callers, Cause};
 use super::audit::AuditQueue;
+use super::principal::Principal;
 use crate::control::{ControlState, Token};
 
 /// Shared by the gate and by every call that it has admitted.
@@ -16,6 +19,7 @@ pub(super) struct Context {
     /// Returns the cluster's time.
     pub(super) now: Box<dyn Fn() -> Stamp + Send + Sync>,
     pub(super) audit: AuditQueue,
+    pub(super) callers: Callers,
 }
 
 impl std::fmt::Debug for Context {
@@ -25,8 +29,9 @@ impl std::fmt::Debug for Context {
 }
 
 impl Context {
-    /// Checks that `token` has not expired.
+    /// Records a use of `token`, and checks that it has not expired.
     pub(super) fn ensure_unexpired(&self, token: &Token) -> Result<(), Status> {
+        self.callers.note_use(token);
         if !token.is_expired((self.now)()) {
             return Ok(());
         }
@@ -34,6 +39,13 @@ impl Context {
         Err(Status::unauthenticated(format!(
             "the token {name:?} expired at {at}; create a new one with `quorate token create`"
         )))
+    }
+
+    /// Records a forbidden call, if `principal` is a service. A person sees the refusal, and needs no advice.
+    pub(super) fn note_forbidden(&self, principal: &Principal, cause: Cause, address: Option<IpAddr>) {
+        if principal.is_service() {
+            self.callers.note_refusal(principal.name.clone(), cause, address);
+        }
     }
 
     /// Checks that the certificate with `key` has not been revoked.

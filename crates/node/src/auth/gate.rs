@@ -20,6 +20,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt as _;
 
 use super::access::{Access, Admitted};
+use super::advice::{Callers, Cause};
 use super::audit::AuditQueue;
 use super::body::{guard_request, guard_response};
 use super::context::{Context, revoked};
@@ -78,6 +79,8 @@ struct Observed {
 enum Failure {
     /// The token is genuine, but this node has not received it yet.
     Behind,
+    /// The credentials are those of this principal, but are no longer valid.
+    Ended(String, Cause, Status),
     Final(Status),
 }
 
@@ -94,7 +97,8 @@ impl Gate {
         state: impl Fn() -> Option<Arc<ControlState>> + Send + Sync + 'static,
         now: impl Fn() -> Stamp + Send + Sync + 'static,
     ) -> Gate {
-        let context = Context { state: Box::new(state), now: Box::new(now), audit: AuditQueue::default() };
+        let (audit, callers) = (AuditQueue::default(), Callers::default());
+        let context = Context { state: Box::new(state), now: Box::new(now), audit, callers };
         Gate { mode, context: Arc::new(context), observed: Arc::default() }
     }
 
@@ -105,6 +109,7 @@ impl Gate {
             anonymous: self.observed.anonymous.load(Relaxed),
             unauthenticated: self.observed.unauthenticated.load(Relaxed),
             forbidden: self.observed.forbidden.load(Relaxed),
+            ..AccessCounts::default()
         }
     }
 
@@ -127,6 +132,15 @@ impl Gate {
         });
     }
 
+    /// Returns the advice on refused callers and expiring tokens. `is_leader` tells if this node leads the control group.
+    pub(crate) fn advice(&self, is_leader: bool) -> Vec<v1::NodeProblem> {
+        let mut advice = self.context.callers.advice_on_refusals();
+        if let Some(state) = (self.context.state)().filter(|_| self.mode != AuthMode::Off) {
+            advice.extend(self.context.callers.advice_on_expiry(&state, (self.context.now)(), is_leader));
+        }
+        advice
+    }
+
     /// Waits until calls have queued audit entries, and takes them all.
     pub(crate) async fn take_audit_entries(&self) -> Vec<v1::AuditEntry> {
         self.context.audit.take().await
@@ -138,13 +152,17 @@ impl Gate {
         if self.mode == AuthMode::Off {
             return Ok(None);
         }
-        if let Some(key) = certificate_key(extensions) {
-            self.context.ensure_not_revoked(&key)?;
+        let presented = extensions.get::<Caller>().and_then(|caller| caller.certificate.as_deref());
+        if let Some(key) = certificate_key(extensions)
+            && let Err(refusal) = self.context.ensure_not_revoked(&key)
+        {
+            let Some(Ok(identity)) = presented else { return Err(refusal.into()) };
+            return Err(Failure::Ended(Principal::of_certificate(identity).name, Cause::CertificateRevoked, refusal));
         }
         let certificate = match headers.get(AUTHORIZATION) {
             Some(authorization) if authorization == ANONYMOUS => None,
             Some(authorization) => return self.verify_token(authorization.as_bytes()).map(Some),
-            None => extensions.get::<Caller>().and_then(|caller| caller.certificate.as_deref()),
+            None => presented,
         };
         match certificate {
             Some(Ok(identity)) => Ok(Some(Principal::of_certificate(identity))),
@@ -162,11 +180,17 @@ impl Gate {
         let state = (self.context.state)().ok_or_else(|| Status::unavailable(NO_STATE))?;
         match presented.look_up(&state) {
             Lookup::Found(token) => {
-                self.context.ensure_unexpired(token)?;
-                Ok(Principal::of_token(&token.info).ok_or_else(|| Status::unauthenticated(UNKNOWN_TOKEN))?)
+                let principal =
+                    Principal::of_token(&token.info).ok_or_else(|| Status::unauthenticated(UNKNOWN_TOKEN))?;
+                match self.context.ensure_unexpired(token) {
+                    Ok(()) => Ok(principal),
+                    Err(refusal) => Err(Failure::Ended(principal.name, Cause::TokenExpired, refusal)),
+                }
             }
             Lookup::NotReceived => Err(Failure::Behind),
-            Lookup::Revoked => Err(revoked().into()),
+            Lookup::Revoked(id) => {
+                Err(Failure::Ended(self.context.callers.revoked_principal(id, &state), Cause::TokenRevoked, revoked()))
+            }
             Lookup::Unknown => Err(Status::unauthenticated(UNKNOWN_TOKEN).into()),
         }
     }
@@ -178,6 +202,10 @@ impl Gate {
             match self.authenticate(&call.headers, &call.extensions) {
                 Ok(principal) => break principal,
                 Err(Failure::Final(status)) => return Err(status),
+                Err(Failure::Ended(principal, cause, status)) => {
+                    self.context.callers.note_refusal(principal, cause, address(&call.extensions));
+                    return Err(status);
+                }
                 Err(Failure::Behind) => {}
             }
             let now = Instant::now();
@@ -186,8 +214,11 @@ impl Gate {
             }
             sleep(caps::CATCH_UP_INTERVAL).await;
         };
-        if let Some(principal) = &principal {
-            principal.permit_call(call.uri.path())?;
+        if let Some(principal) = &principal
+            && let Err(refusal) = principal.permit_call(call.uri.path())
+        {
+            self.context.note_forbidden(principal, Cause::Role, address(&call.extensions));
+            return Err(refusal);
         }
         Ok(principal)
     }

@@ -18,6 +18,7 @@
 //!   counters first catches up with the control group, and checks the caller again.
 
 mod access;
+mod advice;
 mod audit;
 mod body;
 mod context;

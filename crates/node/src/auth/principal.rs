@@ -55,6 +55,11 @@ impl Principal {
         matches!(self.role, Role::Node | Role::Operator | Role::Admin)
     }
 
+    /// Returns whether the principal has a role for programs, as opposed to people and nodes.
+    pub(super) fn is_service(&self) -> bool {
+        matches!(self.role, Role::Client | Role::Billing | Role::Backup)
+    }
+
     pub(super) fn may(&self, permission: Permission) -> bool {
         self.permissions.contains(permission)
     }

@@ -65,8 +65,8 @@ pub(super) enum Lookup<'a> {
     Found(&'a Token),
     /// The token was issued after the state that this node has.
     NotReceived,
-    /// The token was issued, but is no longer in the table.
-    Revoked,
+    /// The token was issued with this ID, but is no longer in the table.
+    Revoked(u64),
     /// The token was never issued.
     Unknown,
 }
@@ -90,7 +90,7 @@ impl Presented {
         match state.tokens.get(id) {
             Some(token) if bool::from(token.hash.ct_eq(&hash)) => Lookup::Found(token),
             _ if is_from_this_cluster && id > state.tokens.last_id() => Lookup::NotReceived,
-            _ => Lookup::Revoked,
+            _ => Lookup::Revoked(id),
         }
     }
 }
@@ -130,7 +130,7 @@ pub(crate) mod tests {
         let secret = Presented::parse(text.as_bytes()).unwrap().0;
         assert!(!stored.windows(8).any(|bytes| bytes == &secret[..8] || bytes == &text.as_bytes()[4..12]));
         state.apply(ControlCommand::RevokeTokens(v1::TokenRevokeRequest { name: "a".into(), id: 0 }));
-        assert_eq!(look_up(&text, &state), Some(Lookup::Revoked));
+        assert_eq!(look_up(&text, &state), Some(Lookup::Revoked(1)));
     }
 
     #[test]
@@ -153,8 +153,8 @@ pub(crate) mod tests {
         restored.cluster_id = [9; 16];
         let lost = issue(&mut state, token("lost", 0, 0).info);
         assert!(matches!(look_up(&kept, &restored), Some(Lookup::Found(_))));
-        assert_eq!(look_up(&lost, &restored), Some(Lookup::Revoked));
+        assert_eq!(look_up(&lost, &restored), Some(Lookup::Revoked(2)));
         issue(&mut restored, token("same-id", 0, 0).info);
-        assert_eq!(look_up(&lost, &restored), Some(Lookup::Revoked));
+        assert_eq!(look_up(&lost, &restored), Some(Lookup::Revoked(2)));
     }
 }

@@ -178,3 +178,145 @@ async fn reserved_capacity_needs_a_privileged_role_and_not_a_claim() {
     assert_eq!([None, Some(Role::Client), Some(Role::Viewer)].map(is_privileged), [false; 3]);
     assert_eq!([Role::Operator, Role::Admin, Role::Node].map(Some).map(is_privileged), [true; 3]);
 }
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+fn of_team(name: &str, role: Role, patterns: &[&str]) -> Identity {
+    let mut identity = Identity::new(name, role);
+    identity.policies = patterns.iter().map(|pattern| (*pattern).to_owned()).collect();
+    identity
+}
+
+impl Node {
+    /// Returns the code and the summary of each piece of advice.
+    fn advice(&self, is_leader: bool) -> Vec<String> {
+        let advice = self.gate.advice(is_leader);
+        assert!(advice.iter().all(|one| !one.summary.contains("; ") && !one.remedy.is_empty()), "{advice:?}");
+        advice.iter().map(|one| format!("{}: {}", one.code, one.summary)).collect()
+    }
+
+    fn issue(&self, name: &str, expiry: Duration, policies: &[&str]) -> String {
+        let policies = policies.iter().map(|pattern| (*pattern).to_owned()).collect();
+        let info = v1::TokenInfo { policies, ..token(name, 0, expiry.as_micros() as i64).info };
+        issue(self.state.lock().unwrap().as_mut().unwrap(), info)
+    }
+
+    fn revoke(&self, name: &str) {
+        let revoke = ControlCommand::RevokeTokens(v1::TokenRevokeRequest { name: name.into(), id: 0 });
+        self.state.lock().unwrap().as_mut().unwrap().apply(revoke);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_announces_an_expiry_thirty_days_ahead_or_in_the_last_quarter() {
+    let node = node(AuthMode::Required, Some(sample_state()));
+    for (name, days) in [("short", 40), ("long", 365), ("lasting", 0)] {
+        node.issue(name, DAY * days, &[]);
+    }
+    let began = Instant::now();
+    let on_day = async |day| {
+        tokio::time::sleep_until(began + DAY * day).await;
+        assert_eq!(node.advice(false), [""; 0]);
+        node.advice(true)
+    };
+    assert_eq!(on_day(29).await, [""; 0]);
+    assert_eq!(on_day(31).await, ["token_expiring: token:short (ID 1) expires in 9d, at 1970-02-10T00:00:00Z"]);
+    assert_eq!(on_day(334).await, [""; 0], "an expired token that nobody uses needs nothing");
+    assert_eq!(on_day(336).await, ["token_expiring: token:long (ID 2) expires in 29d, at 1971-01-01T00:00:00Z"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rotated_token_is_announced_only_while_it_is_in_use() {
+    let node = node(AuthMode::Required, Some(sample_state()));
+    let old = node.issue("shop", DAY * 40, &[]);
+    node.issue("shop", DAY * 80, &[]);
+    sleep(DAY * 35).await;
+    assert_eq!(node.advice(true), [""; 0]);
+    let stream = tokio::spawn(end_of(node.call(with_token(&old)).await.unwrap()));
+    sleep(2 * caps::RECENT_CALL_WINDOW).await;
+    let expected = "token_expiring: token:shop (ID 1) expires in 4d, at 1970-02-10T00:00:00Z, and is still in use";
+    assert_eq!(node.advice(false), [expected]);
+    stream.abort();
+    sleep(2 * caps::RECENT_CALL_WINDOW).await;
+    assert_eq!(node.advice(true), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn known_caller_is_named_until_a_minute_after_its_last_refusal() {
+    let node = node(AuthMode::Required, Some(sample_state()));
+    let [expired, revoked, unseen] =
+        [("a", 10), ("b", 0), ("c", 0)].map(|(name, seconds)| node.issue(name, Duration::from_secs(seconds), &[]));
+    assert_eq!(node.code(with_token(&revoked)).await, Code::Ok);
+    node.revoke("b");
+    node.revoke("c");
+    sleep(Duration::from_secs(10)).await;
+    let unissued = format!("qrt_{}", "x".repeat(64));
+    for token in [&expired, &expired, &expired, &revoked, &revoked, &unseen, &unissued] {
+        assert_eq!(node.code(with_token(token)).await, Code::Unauthenticated);
+    }
+    sleep(caps::RECENT_CALL_WINDOW - Duration::from_secs(1)).await;
+    let advice = node.advice(false);
+    let revoked = "because its token was revoked, or replaced after it had expired";
+    let expected = [
+        "token:a, because its token has expired (3 calls".to_owned(),
+        format!("token:b, {revoked} (2 calls"),
+        format!("the token with ID 3, {revoked} (1 call"),
+    ];
+    let starts = Vec::from_iter(advice.iter().map(|one| one.split_once(", the last from ").unwrap().0));
+    assert_eq!(starts, expected.map(|one| format!("credentials_refused: it refuses {one}")));
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(node.advice(false), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_service_that_keeps_making_forbidden_calls_is_named() {
+    let node = node(AuthMode::Required, Some(sample_state()));
+    let shop = of_team("shop", Role::Client, &["shop-*"]);
+    let forbidden = async || {
+        for identity in [shop.clone(), Identity::new("ann", Role::Viewer)] {
+            let call = request("/quorate.v1.Admin/PolicyApply", Caller::for_test(true, Some(identity)), None);
+            assert_eq!(node.code(call).await, Code::PermissionDenied);
+        }
+        node.gate.certified(&shop).permit(Permission::Check, "search").unwrap_err();
+    };
+    forbidden().await;
+    sleep(caps::FORBIDDEN_ADVICE_DELAY).await;
+    assert_eq!(node.advice(false), [""; 0]);
+    forbidden().await;
+    let advice = node.advice(false);
+    assert!(advice.len() == 2 && advice[0].contains("cert:shop, because its role does not allow"), "{advice:?}");
+    assert!(advice[1].ends_with("cert:shop, because it uses a policy outside its patterns (2 calls, the last 0s ago)"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn advice_is_bounded_and_a_team_sees_only_that_on_its_own_tokens() {
+    let node = node(AuthMode::Required, Some(sample_state()));
+    let tokens: [(&str, &[&str]); 5] = [
+        ("cart", &["shop-cart"]),
+        ("shop", &["shop-*"]),
+        ("search", &["search-*"]),
+        ("both", &["shop-*", "search-*"]),
+        ("all", &[]),
+    ];
+    for (name, policies) in tokens {
+        node.issue(name, DAY, policies);
+    }
+    for number in 0..20 {
+        node.issue(&format!("other{number}"), DAY, &["other"]);
+    }
+    sleep(DAY - Duration::from_secs(60)).await;
+    let seen = |patterns: &[&str]| {
+        let mut advice_details = node.gate.advice(true);
+        advice_details.push(v1::NodeProblem::new("disk_slow", "its disk is slow", ""));
+        let advice = advice_details.iter().map(ToString::to_string).collect();
+        let mut status = v1::NodeStatus { advice, advice_details, ..Default::default() };
+        let team = of_team("team", Role::Viewer, patterns);
+        node.gate.certified(&team).hide_foreign_advice(&mut status);
+        assert_eq!(status.advice, Vec::from_iter(status.advice_details.iter().map(ToString::to_string)));
+        Vec::from_iter(status.advice_details.into_iter().map(|advice| advice.principal))
+    };
+    assert_eq!(seen(&["shop-*"]), ["token:cart", "token:shop", ""]);
+    assert_eq!(seen(&["shop-?"]), [""]);
+    assert_eq!(seen(&[]).len(), caps::ADVISED_PRINCIPALS + 2);
+    assert_eq!(node.advice(true).last().unwrap(), "token_expiring: 9 more tokens expire soon");
+}

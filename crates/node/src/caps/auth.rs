@@ -1,4 +1,4 @@
-//! Limits of tokens, the audit log and the policy history, and the intervals of authentication.
+//! Limits of tokens, the audit log, the policy history and the kept warnings, and the intervals of authentication.
 
 use std::time::Duration;
 
@@ -31,6 +31,25 @@ pub const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
 pub const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of sources of plaintext or anonymous calls that a node remembers.
 pub const INSECURE_CALLERS: usize = 32;
+/// Time before a token's expiry from which there is advice, unless a quarter of its lifetime is shorter.
+pub(crate) const TOKEN_EXPIRY_NOTICE: Micros = Micros(30 * 86_400_000_000);
+/// Time after its last call for which a token counts as in use, and a caller as being refused.
+pub(crate) const RECENT_CALL_WINDOW: Duration = Duration::from_secs(60);
+/// Time for which a service must have made forbidden calls before there is advice.
+pub(crate) const FORBIDDEN_ADVICE_DELAY: Duration = Duration::from_secs(5);
+/// Maximum number of tokens whose names and last calls a node remembers, including revoked ones.
+pub(crate) const REMEMBERED_TOKENS: usize = 2 * TOKENS;
+/// Maximum number of refused callers that a node remembers.
+pub(crate) const REFUSED_CALLERS: usize = 256;
+/// Maximum number of principals that a node names in advice of one code.
+pub(crate) const ADVISED_PRINCIPALS: usize = 16;
+
+/// Maximum number of warnings that a node keeps for a debug bundle.
+pub(crate) const RECENT_WARNINGS: usize = 200;
+/// Maximum number of those that come from one statement in the code.
+pub(crate) const RECENT_WARNINGS_PER_STATEMENT: usize = 20;
+/// Length at which such a warning is cut.
+pub(crate) const RECENT_WARNING_CHARS: usize = 1_000;
 
 /// Maximum number of audit entries of each kind: tokens, policies, other changes to the cluster, overrides, resets, and
 /// units given back.

@@ -36,8 +36,24 @@ pub const TOP_MAX_KEYS: u32 = 100;
 pub const RECENT_DENIAL_KEYS: usize = 4_096;
 /// Number of denials that a node remembers per key.
 pub const RECENT_DENIALS_PER_KEY: usize = 5;
-/// Maximum number of denials that a node logs per [`HOT_KEY_SLICE`], each of a different policy.
+/// Maximum number of denials that a node logs per [`HOT_KEY_SLICE`], each of a different policy, without keys.
 pub const DENIAL_LOG_LINES: usize = 8;
+/// Number of runs of denials that a node logs per [`HOT_KEY_SLICE`], apart from the reserved ones.
+pub(crate) const DENIAL_LOG_NODE_LINES: usize = 2_000;
+/// Maximum number of those lines for one policy.
+pub(crate) const DENIAL_LOG_POLICY_LINES: usize = 1_000;
+/// Number of lines that each policy gets even if others have used up those of the node.
+pub(crate) const DENIAL_LOG_RESERVED_LINES: usize = 10;
+/// A key counts as one line for each this many bytes, after escaping.
+pub(crate) const DENIAL_LOG_KEY_BYTES: usize = 128;
+/// Maximum number of runs that are logged for one key per [`DENIAL_LOG_KEY_INTERVAL`].
+pub(crate) const DENIAL_LOG_KEY_LINES: u8 = 5;
+/// Interval for which a key's logged runs are counted.
+pub(crate) const DENIAL_LOG_KEY_INTERVAL: Micros = Micros(60_000_000);
+/// Time after a denial's wait at which its run ends. Another node or a lease may have granted the key meanwhile.
+pub(crate) const DENIAL_RUN_GAP: Micros = Micros(60_000_000);
+/// Interval between the log lines that count omitted runs.
+pub(crate) const DENIAL_LOG_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of overrides, assignments or keys with usage in one request or page.
 pub const OVERRIDES_PER_CALL: usize = quorate_proto::convert::keys::KEYS_PER_CALL;
 /// Maximum number of keys that a leader lists in one step. It decides no checks meanwhile.

@@ -1,4 +1,4 @@
-//! Key tracking: the keys with the most checks and denials, each key's latest denials, and the sampled denial log.
+//! Key tracking: the keys with the most checks and denials, each key's latest denials, and the denial log.
 //!
 //! ```text
 //!  ingress ─► FrameKeys ── with the frame's answers ─┬► current slice ── every 10 s ─► history ─► Summary
@@ -15,6 +15,7 @@
 //! - Memory is bounded by the `HOT_KEY_*` and `RECENT_DENIAL*` caps, whatever the keys and policies.
 //! - The counts depend only on the order of the frames and their arrival times.
 
+mod denial_log;
 mod frame;
 mod history;
 mod recent;
@@ -29,10 +30,10 @@ use std::fmt;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use quorate_core::text::escape;
 use quorate_core::{LimitAnswer, Micros, PolicyDefs, PolicyId, PolicyVersion, Stamp};
 use quorate_proto::v1;
 
+use self::denial_log::DenialLog;
 pub(crate) use self::frame::{FrameKeys, KeyCollector};
 use self::history::History;
 use self::recent::RecentDenials;
@@ -61,8 +62,7 @@ struct State {
     current: Option<Slice>,
     history: History,
     recent: RecentDenials,
-    /// The policies of which a denial has been logged in the current slice.
-    logged: Vec<PolicyId>,
+    log: DenialLog,
 }
 
 /// One limit of an answered check.
@@ -76,9 +76,20 @@ struct Sighting<'a> {
 }
 
 impl HotKeys {
-    /// Sets whether the denial log names keys.
+    /// Sets whether the denial log has the start of each key's run of denials, instead of a sample without keys.
     pub(crate) fn log_keys(&self, enabled: bool) {
         self.logs_keys.store(enabled, Ordering::Relaxed);
+    }
+
+    /// Logs how many runs of denials the log has omitted since it last said so.
+    pub(crate) fn report_omissions(&self) {
+        let state = &mut *locked(&self.state);
+        state.log.report_omissions(&state.policies);
+    }
+
+    /// Returns the number of runs of denials that the log has omitted since the node started.
+    pub(crate) fn omissions(&self) -> u64 {
+        locked(&self.state).log.omissions
     }
 
     /// Adopts the policies that `policies` returns if their `version` is newer than the known one.
@@ -90,6 +101,7 @@ impl HotKeys {
         let state = &mut *locked(&self.state);
         if policies.version() > state.policies.version() {
             state.close_slice();
+            state.log.report_omissions(&state.policies);
             state.history.retain(|policy| is_tracked(&policies, policy));
             state.recent.retain(|policy| is_tracked(&policies, policy));
             self.policy_version.store(policies.version().0, Ordering::Relaxed);
@@ -101,10 +113,10 @@ impl HotKeys {
     fn count(&self, arrived: Monotonic, sightings: impl FnOnce(&mut Counter<'_>)) {
         let state = &mut *locked(&self.state);
         state.advance(arrived);
-        let State { policies, now, current, recent, logged, .. } = state;
+        let State { policies, now, current, recent, log, .. } = state;
         let slice = current.get_or_insert_with(|| Slice::new(*now));
         let logs_keys = self.logs_keys.load(Ordering::Relaxed);
-        sightings(&mut Counter { policies, now: *now, slice, recent, logged, logs_keys });
+        sightings(&mut Counter { policies, now: *now, slice, recent, log, logs_keys });
     }
 
     /// Returns the counts of the last `window` before `now`, of one policy or of all.
@@ -152,7 +164,7 @@ impl State {
         if slice_of(now) > slice_of(self.now) {
             self.close_slice();
             self.history.age(now);
-            self.logged.clear();
+            self.log.start_slice();
         }
         self.now = self.now.max(now);
     }
@@ -170,7 +182,7 @@ struct Counter<'a> {
     now: Monotonic,
     slice: &'a mut Slice,
     recent: &'a mut RecentDenials,
-    logged: &'a mut Vec<PolicyId>,
+    log: &'a mut DenialLog,
     logs_keys: bool,
 }
 
@@ -180,32 +192,16 @@ impl Counter<'_> {
         let policy = sighting.answer.policy;
         let was_counted = self.slice.add(sighting, self.now, || is_tracked(self.policies, policy));
         if sighting.answer.allowed {
+            // A cost of 0 is granted even to a blocked key.
+            if self.logs_keys && sighting.answer.cost.get() > 0 {
+                self.recent.end_run(sighting);
+            }
             return;
         }
-        if was_counted {
-            self.recent.add(sighting);
+        match was_counted.then(|| self.recent.add(sighting)) {
+            Some(run) if self.logs_keys => self.log.record(run, sighting, self.now, self.policies),
+            _ => self.log.sample(sighting.answer, self.policies),
         }
-        if self.logged.len() < caps::DENIAL_LOG_LINES && !self.logged.contains(&policy) {
-            self.logged.push(policy);
-            self.log(sighting, was_counted && self.logs_keys);
-        }
-    }
-
-    #[cold]
-    fn log(&self, sighting: &Sighting<'_>, with_key: bool) {
-        let answer = sighting.answer;
-        let Some(policy) = self.policies.get(answer.policy) else { return };
-        let key = sighting.key.filter(|_| with_key).map(String::from_utf8_lossy);
-        tracing::info!(
-            policy = policy.name.as_str(),
-            key = key.as_deref().map(escape::line).as_deref(),
-            shadow = answer.shadow,
-            cost = answer.cost.get(),
-            limit = answer.limit,
-            remaining = answer.remaining,
-            retry_after_us = answer.retry_after.map(|wait| wait.0),
-            "a check was denied (a sample; `quorate keys top --denied` names the keys)"
-        );
     }
 }
 

@@ -1,4 +1,5 @@
-//! The latest denials of recently denied keys, for `quorate explain`. Keys are known only by their table hash.
+//! The latest denials of recently denied keys, for `quorate explain` and the denial log. Keys are known only by
+//! their table hash.
 //!
 //! The table is a set-associative cache: a new key replaces the key of its set that was denied longest ago.
 
@@ -6,6 +7,7 @@ use quorate_core::{Micros, PolicyId, Stamp};
 use quorate_proto::v1;
 
 use super::Sighting;
+use super::denial_log::Run;
 use crate::caps;
 
 /// The number of keys per set.
@@ -23,6 +25,7 @@ struct Key {
     count: u64,
     /// A ring buffer. Denial number n, from 0, is at n modulo its length.
     latest: [Denial; caps::RECENT_DENIALS_PER_KEY],
+    run: Run,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -43,7 +46,8 @@ impl Key {
 }
 
 impl RecentDenials {
-    pub(super) fn add(&mut self, &Sighting { hash, answer, stamp, .. }: &Sighting<'_>) {
+    /// Adds a denial, and returns the run of its key.
+    pub(super) fn add(&mut self, &Sighting { hash, answer, stamp, .. }: &Sighting<'_>) -> &mut Run {
         if self.0.is_empty() {
             self.0.resize(SETS, Vec::new());
         }
@@ -54,7 +58,7 @@ impl RecentDenials {
                 set.swap_remove(oldest);
             }
             set.reserve_exact(1);
-            set.push(Key { hash, policy: answer.policy, count: 0, latest: Default::default() });
+            set.push(Key { hash, policy: answer.policy, count: 0, latest: Default::default(), run: Run::default() });
             set.len() - 1
         });
         let key = &mut set[at];
@@ -67,6 +71,18 @@ impl RecentDenials {
             shadow: answer.shadow,
         };
         key.count += 1;
+        &mut key.run
+    }
+
+    /// Ends the run of a key that was granted, unless its last denial is later: frames are answered out of order.
+    #[inline]
+    pub(super) fn end_run(&mut self, &Sighting { hash, stamp, .. }: &Sighting<'_>) {
+        let Some(set) = self.0.get_mut(hash as usize % SETS) else { return };
+        if let Some(key) = set.iter_mut().find(|key| key.hash == hash)
+            && key.newest_first().next().is_none_or(|denial| denial.stamp <= stamp)
+        {
+            key.run.end();
+        }
     }
 
     pub(super) fn get(&self, hash: u64) -> Option<v1::KeyDenials> {

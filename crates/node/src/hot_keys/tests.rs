@@ -29,7 +29,7 @@ fn tracker(policies: u32) -> Arc<HotKeys> {
 }
 
 fn answer(policy: u32, ordinal: u16, allowed: bool) -> LimitAnswer {
-    LimitAnswer { policy: PolicyId(policy), ordinal, allowed, ..LimitAnswer::default() }
+    LimitAnswer { policy: PolicyId(policy), ordinal, allowed, cost: Cost::ONE, ..LimitAnswer::default() }
 }
 
 /// Counts one check at `us`, without a frame.
@@ -237,4 +237,89 @@ fn precheck_counts_only_if_its_denial_is_the_answer() {
     }
     collect(&hot_keys, packer).unwrap().count(&answers);
     assert_eq!(listed(&hot_keys.summary(Monotonic(0), MINUTE, None)), [(1, "denied".to_owned(), 1, 1)]);
+}
+
+/// Returns a tracker of `policies` that logs keys.
+fn logging_tracker(policies: u32) -> Arc<HotKeys> {
+    let hot_keys = tracker(policies);
+    hot_keys.log_keys(true);
+    hot_keys
+}
+
+/// Returns the lines that `act` logs.
+fn logged(act: impl FnOnce()) -> Vec<String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let lines = tracing_subscriber::fmt().without_time().with_ansi(false).with_writer(file.reopen().unwrap());
+    // With only one subscriber, tracing would cache that another test's thread has no interest in a statement.
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+    tracing::subscriber::with_default(lines.finish(), act);
+    std::fs::read_to_string(file.path()).unwrap().lines().map(|line| line.trim().to_owned()).collect()
+}
+
+#[test]
+fn each_run_of_denials_has_one_line_with_its_policy_and_reason() {
+    let hot_keys = logging_tracker(2);
+    let lines = |us, policy, allowed| logged(|| see(&hot_keys, us, policy, b"a\" key=\"b\n\xff", allowed));
+    let expected = "INFO quorate_node::hot_keys: a check was denied (the start of a run of denials) policy=\"p1\" \
+        key=\"a\\\" key=\\\"b\\\\n\u{fffd}\" shadow=false cost=1 limit=0 remaining=0 reason=\"cost\"";
+    assert_eq!(lines(1, 1, false), [expected]);
+    assert_eq!(lines(2, 2, false).len(), 1, "each policy has its own run");
+    assert!((1..=10).all(|nth| lines(nth * 50 * SECOND, 1, false).is_empty()), "the run goes on");
+    assert!(lines(499 * SECOND, 1, true).is_empty() && lines(501 * SECOND, 1, false).is_empty(), "an earlier grant");
+    assert!(lines(502 * SECOND, 1, true).is_empty());
+    assert_eq!(lines(503 * SECOND, 1, false).len(), 1, "a grant ends the run");
+    assert_eq!(lines(563 * SECOND, 1, false).len(), 1, "so does a pause");
+    assert_eq!(hot_keys.omissions(), 0);
+}
+
+#[test]
+fn lockout_is_one_run_until_its_wait_is_over_but_a_shadow_denial_is_another() {
+    let hot_keys = logging_tracker(1);
+    let lines = |seconds: i64, answer: LimitAnswer| {
+        let sighting = Sighting { hash: 7, key: Some(b"alice"), answer: &answer, stamp: Stamp(seconds) };
+        logged(|| hot_keys.count(Monotonic(seconds * SECOND), |counter| counter.add(&sighting))).len()
+    };
+    let denial = |shadow| LimitAnswer { shadow, retry_after: Some(Micros(3_600 * SECOND)), ..answer(1, 0, false) };
+    let free = LimitAnswer { cost: Cost::ZERO, ..answer(1, 0, true) };
+    assert_eq!([lines(0, denial(true)), lines(1, denial(false)), lines(2, free)], [1, 1, 0]);
+    assert_eq!([lines(3_000, denial(false)), lines(7_000, denial(false))], [0, 1]);
+}
+
+#[test]
+fn flood_of_denials_is_bounded_and_counted_and_leaves_lines_for_other_policies() {
+    let hot_keys = logging_tracker(3);
+    let deny = |us, policy, keys: std::ops::Range<u32>| {
+        logged(|| keys.for_each(|key| see(&hot_keys, us, policy, key.to_string().as_bytes(), false)))
+    };
+    let lines = [(1, 1_500), (2, 1_200), (3, 50)].map(|(policy, keys)| deny(0, policy, 0..keys).len());
+    assert_eq!((lines, hot_keys.omissions()), ([1_000, 1_000, 10], 740));
+    let reports = logged(|| (0..2).for_each(|_| hot_keys.report_omissions()));
+    let counts = Vec::from_iter(reports.iter().map(|line| line.split_once("too frequent to log ").unwrap().1));
+    assert_eq!(counts, [r#"policy="p1" omitted=500"#, r#"policy="p2" omitted=200"#, r#"policy="p3" omitted=40"#]);
+    assert_eq!((deny(1, 3, 49..50).len(), hot_keys.omissions()), (0, 740), "a run is counted once");
+    let late = deny(caps::HOT_KEY_SLICE.0, 3, 49..50);
+    assert!(late.len() == 1 && late[0].ends_with(" late=true"), "{late:?}");
+}
+
+#[test]
+fn one_key_at_its_limit_or_long_keys_cannot_fill_the_log() {
+    let hot_keys = logging_tracker(2);
+    let lines = logged(|| (0..2_000).for_each(|us| see(&hot_keys, us, 1, b"busy", us % 2 == 0)));
+    assert_eq!((lines.len(), hot_keys.omissions()), (5, 995));
+    assert_eq!(logged(|| see(&hot_keys, 61 * SECOND, 1, b"busy", false)).len(), 1);
+    let long = |nth: u32| format!("{nth:01024}");
+    let lines = logged(|| (0..200).for_each(|nth| see(&hot_keys, 61 * SECOND, 2, long(nth).as_bytes(), false)));
+    assert_eq!(lines.len(), 125);
+}
+
+#[test]
+fn log_names_no_key_unless_it_is_asked_to_and_the_policy_tracks_keys() {
+    for (logs_keys, untracked) in [(false, &[][..]), (true, &[1])] {
+        let hot_keys = Arc::<HotKeys>::default();
+        hot_keys.log_keys(logs_keys);
+        hot_keys.follow_policies(PolicyVersion(1), || policy_defs(1, 1, untracked));
+        let lines = logged(|| [b"ann", b"bob"].iter().for_each(|key| see(&hot_keys, 0, 1, *key, false)));
+        assert!(lines.len() == 1 && lines[0].contains("a sample") && !lines[0].contains("ann"), "{lines:?}");
+        assert_eq!(hot_keys.omissions(), 0);
+    }
 }

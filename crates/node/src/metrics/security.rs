@@ -1,4 +1,4 @@
-//! The metrics of TLS and of access control.
+//! The metrics of TLS, of access control and of the denial log.
 
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -11,13 +11,13 @@ use crate::tls::TlsReading;
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct SecurityReading {
-    /// `None` if the node has no certificates. It then exports none of these metrics.
+    /// `None` if the node has no certificates. It then exports no metrics of TLS or of access control.
     pub tls: Option<TlsReading>,
     /// The counts of insecure and refused calls.
     pub access: AccessCounts,
 }
 
-/// The numbers of insecure and of refused calls since the node started.
+/// The numbers of insecure calls, refused calls and unlogged denials since the node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AccessCounts {
@@ -29,9 +29,16 @@ pub struct AccessCounts {
     pub unauthenticated: u64,
     /// Calls that were refused because of the caller's role.
     pub forbidden: u64,
+    /// Runs of denials that the log has omitted.
+    pub(crate) unlogged_denials: u64,
 }
 
 pub(super) fn register(registry: &mut Registry, SecurityReading { tls, access }: &SecurityReading) {
+    registry.register(
+        "denial_log_omissions",
+        "Runs of denials whose start was not logged despite logging.denied_keys, because they were too frequent",
+        ConstCounter::new(access.unlogged_denials),
+    );
     let Some(tls) = tls else { return };
     registry.register_with_unit(
         "tls_certificate_expiry_timestamp",

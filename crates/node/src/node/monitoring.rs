@@ -1,10 +1,15 @@
-//! The node's reports on itself: its metrics page, its counters for `quorate top`, its memory use and its settings.
+//! The node's reports on itself: its metrics page, its counters for `quorate top`, its memory use and its diagnostics.
+
+use std::env::consts::{ARCH, OS};
+use std::ffi::CStr;
 
 use quorate_proto::v1;
 
 use super::Node;
+use super::process::warnings::WARNINGS;
 use crate::clock::Wall;
 use crate::metrics::{self, ProcessReading};
+use crate::platform;
 use crate::services::monitoring::Monitored;
 use crate::settings::{Given, Kind, SETTINGS, Setting};
 use crate::shares::Totals;
@@ -43,6 +48,22 @@ fn describe(setting: &Setting, given: &[Given]) -> v1::NodeSetting {
     v1::NodeSetting { name: setting.name.to_owned(), value, source }
 }
 
+fn describe_build(cluster_version: u32) -> String {
+    let release = env!("CARGO_PKG_VERSION");
+    let profile = if cfg!(debug_assertions) { "unoptimized" } else { "optimized" };
+    let libc = if cfg!(target_env = "musl") { "-musl" } else { "" };
+    format!("{release}, {profile}, for {ARCH}-{OS}{libc}, supports cluster version {cluster_version}")
+}
+
+/// Describes the system and its limits for a process that may use `memory` bytes. The host's name is left out.
+fn describe_platform(memory: u64) -> String {
+    let system = rustix::system::uname();
+    let [name, release, machine] = [system.sysname(), system.release(), system.machine()].map(CStr::to_string_lossy);
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let quota = platform::cpu_quota().map(|cpus| format!(" (quota {cpus:.2})")).unwrap_or_default();
+    format!("{name} {release} {machine}, {cpus} CPUs{quota}, {} MiB of memory", memory >> 20)
+}
+
 impl Monitored for Node {
     fn activity(&self) -> v1::NodeActivity {
         let shards = self.member().map(|member| member.shard_metrics()).unwrap_or_default();
@@ -59,6 +80,9 @@ impl Monitored for Node {
         v1::NodeDiagnostics {
             settings: self.settings_report.get().cloned().unwrap_or_default(),
             metrics: metrics::to_prometheus(&self.metrics_page(started_at)),
+            build: describe_build(self.env.commands_version),
+            platform: describe_platform(self.env.memory),
+            warnings: WARNINGS.lines(self.env.clock.wall()),
         }
     }
 }

@@ -21,7 +21,7 @@ use tonic::service::Routes;
 use super::Node;
 use super::peer::Peers;
 use crate::auth::{AuthMode, Gate};
-use crate::metrics::SecurityReading;
+use crate::metrics::{AccessCounts, SecurityReading};
 use crate::services::admin::{self, Cluster};
 use crate::services::monitoring::Monitoring;
 use crate::services::{Admin, Checks, Keys, Limits, Topology, routes};
@@ -112,12 +112,17 @@ impl Node {
 
     /// Collects the metrics of certificates, connections and refused calls.
     pub fn security_reading(&self) -> SecurityReading {
-        SecurityReading { tls: self.tls.reading(), access: self.gate.counts() }
+        let access = AccessCounts { unlogged_denials: self.ingress.hot_keys().omissions(), ..self.gate.counts() };
+        SecurityReading { tls: self.tls.reading(), access }
     }
 
-    /// Adds the state of TLS and authentication to the node's `status`.
+    /// Adds the state of TLS and authentication, and the advice on callers' credentials, to the node's `status`.
     pub(super) fn report_security(&self, status: &mut v1::NodeStatus) {
         self.gate.report(status);
+        for advice in self.gate.advice(self.leadership().is_self) {
+            status.advice.push(advice.to_string());
+            status.advice_details.push(advice);
+        }
         if let (Some(security), Some(tls)) = (&mut status.security, self.tls.reading()) {
             security.certificate_start = tls.certificate_start;
             security.certificate_expiry = tls.certificate_expiry;

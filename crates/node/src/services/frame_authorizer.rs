@@ -1,4 +1,4 @@
-//! Applies a caller's rights to the frames of one stream, and audits their resets, adjustments and long blocks.
+//! Applies a caller's rights to the frames of one stream, and audits their resets, adjustments and blocks.
 //!
 //! A frame carries the commands of many independent callers in one client, so a forbidden command is refused alone and
 //! the others are decided. A frame of nothing but permitted checks costs one lookup per change of policy within it.
@@ -74,7 +74,7 @@ impl FrameAuthorizer {
         let refused = if self.access.is_authenticated() { self.refusals(frame)? } else { Vec::new() };
         let is_refused = |place: u32| refused.binary_search_by_key(&place, |answer| answer.place).is_ok();
         let operations = frame.operations.iter().filter(|one| !is_refused(one.place));
-        let commands: Vec<AuditedCommand> = operations.filter_map(audited).collect();
+        let commands: Vec<AuditedCommand> = operations.filter_map(|one| audited(one, &self.access)).collect();
         if refused.is_empty() && commands.is_empty() {
             return Ok(None);
         }
@@ -180,14 +180,15 @@ fn starting() -> v1::Error {
     error(ErrorCode::Unavailable, "the node is starting; nothing was charged: try another node".to_owned())
 }
 
-/// Returns the audit record of `operation`, if it restores allowance without a receipt, or is a long block.
-fn audited(operation: &v1::Operation) -> Option<AuditedCommand> {
+/// Returns the audit record of `operation`, if it restores allowance without a receipt, or is a block that is long
+/// or an operator's.
+fn audited(operation: &v1::Operation, caller: &Access) -> Option<AuditedCommand> {
     let (action, policy, key, detail) = match operation.operation.as_ref()? {
         WireOperation::Reset(reset) => (Action::KeyReset, reset.policy, &reset.key, String::new()),
         WireOperation::Adjust(adjust) if operation_kind(operation) == CommandKind::GiveBack => {
             (Action::KeyGiveBack, adjust.policy, &adjust.key, give_back_detail(adjust.units))
         }
-        WireOperation::Block(block) if operation_kind(operation) == CommandKind::LongBlock => {
+        WireOperation::Block(block) if caller.is_operator() || operation_kind(operation) == CommandKind::LongBlock => {
             (Action::KeyBlock, block.policy, &block.key, block_detail(block.duration_us))
         }
         _ => return None,
@@ -262,5 +263,30 @@ impl PendingAudit {
 impl Drop for PendingAudit {
     fn drop(&mut self) {
         self.record(Some("outcome unknown"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::{Micros, Stamp};
+    use quorate_proto::convert::{FrameHead, FramePacker};
+    use quorate_tls::{Identity, Role};
+
+    use super::*;
+    use crate::auth::{AuthMode, Gate};
+
+    #[test]
+    fn short_block_is_audited_only_if_it_is_an_operators() {
+        let gate = Gate::new(AuthMode::Optional, || None, || Stamp(0));
+        let is_audited = |caller: &Access, seconds: i64| {
+            let mut packer = FramePacker::default();
+            packer.block(0, PolicyId(1), b"alice", Micros(seconds * 1_000_000));
+            audited(&packer.pack(&FrameHead::default()).operations[0], caller).is_some()
+        };
+        let [client, operator, admin] =
+            [Role::Client, Role::Operator, Role::Admin].map(|role| gate.certified(&Identity::new("x", role)));
+        let callers = [gate.anonymous(), client, operator, admin];
+        assert_eq!(callers.each_ref().map(|caller| is_audited(caller, 60)), [false, false, true, true]);
+        assert!(is_audited(&callers[0], 3_601));
     }
 }

@@ -103,13 +103,13 @@ impl Ingress {
         self.relay.get()
     }
 
-    /// Sets whether the sampled denial log names the keys. By default it does not.
+    /// Sets whether the log names each key whose denials start. By default it has only a sample, without keys.
     pub fn log_denied_keys(&self, enabled: bool) {
         self.hot_keys.log_keys(enabled);
     }
 
     /// Returns the counts of the keys that this node has decided.
-    pub(super) fn hot_keys(&self) -> &HotKeys {
+    pub(crate) fn hot_keys(&self) -> &HotKeys {
         &self.hot_keys
     }
 
@@ -325,7 +325,7 @@ impl Ingress {
             return Ok(());
         }
         let reply = reply.counting(keys.finish(frame, &policies, &self.hot_keys, arrived));
-        let reply = reply.timed(self.latency.start(arrived, applied).with_deadline(group.commands.len(), timeout));
+        let reply = reply.timed(self.latency.start(arrived, applied).with_deadline(&group, timeout));
         let first = head.first || head.frame.is_none();
         handle.sequencer.enqueue(QueuedFrame { group, from, arrived, deadline, first, reply });
         Ok(())

@@ -342,7 +342,7 @@ pub const SETTINGS: &[Setting] = &[
         name: "logging.denied_keys",
         kind: Kind::Bool,
         default: "false",
-        meaning: "Include the key in the sampled log of denials. Keys may be personal data.",
+        meaning: "Log the start of each key's run of denials, with the key. Keys may be personal data.",
         set: |config, value| config.log_denied_keys = value.bool(),
     },
 ];

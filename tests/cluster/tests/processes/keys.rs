@@ -8,6 +8,7 @@ use quorate_client::{Client, limit};
 use quorate_proto::v1;
 use quorate_proto::v1::checks_client::ChecksClient;
 use quorate_proto::v1::keys_client::KeysClient;
+use quorate_proto::v1::requests_client::RequestsClient;
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::health::agree;
 use quorate_tests::harness::operator::{FEW_SHARDS, apply, init_cluster};
@@ -261,9 +262,10 @@ async fn overrides_are_set_listed_and_removed(nodes: &Nodes) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn denial_log_names_keys_on_request_but_never_untracked_ones() {
+async fn denials_of_tracked_keys_and_blocks_of_operators_leave_a_record() {
     let cluster = Cluster::planned(1).with_flags(&["--logging-denied-keys"]).started();
-    apply(&init_cluster(cluster.endpoints(), Some(1)).await, POLICIES).await;
+    let admin = init_cluster(cluster.endpoints(), Some(1)).await;
+    apply(&admin, POLICIES).await;
     let nodes = Nodes::new(&cluster.endpoints());
     assert!(!nodes.check("private", "patient-7", 1).await.allowed);
     assert!(!nodes.check("api", "eve\n\u{1b}[2J", 4).await.allowed);
@@ -273,4 +275,16 @@ async fn denial_log_names_keys_on_request_but_never_untracked_ones() {
     })
     .await;
     assert!(log.contains("eve\\") && !log.contains("\u{1b}[2J") && !log.contains("patient-7"), "{log}");
+
+    // Without credentials, only the operator's API shows that a short block is not a service's.
+    let routine = v1::BlockRequest { policy: "api".into(), key: "upstream".into(), duration_us: 60_000_000 };
+    RequestsClient::new(nodes.next_channel()).block(routine).await.expect("the service blocks a key");
+    admin.block("api", "mallory", Duration::from_secs(60)).await.expect("the operator blocks a key");
+    let blocked = until_ok("the operator's block is audited", || async {
+        let entries = admin.audit(Default::default()).await.map_err(|error| error.to_string())?;
+        let keys = Vec::from_iter(entries.into_iter().filter(|it| it.action == "key.block").map(|it| it.key));
+        if keys.is_empty() { Err("no entry".to_owned()) } else { Ok(keys) }
+    })
+    .await;
+    assert_eq!(blocked, ["mallory"]);
 }

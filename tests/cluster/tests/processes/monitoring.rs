@@ -45,7 +45,11 @@ async fn viewer_gets_rates_and_a_bundle_without_secrets_also_after_a_node_is_los
         output
     };
     let viewer = |line, code| run(command("quorate").env("QUORATE_TLS_CA", &ca).args(["--token", &token]), line, code);
-    for line in ["override set api planted-override --limit 7 --reason planted-reason", "reset api planted-reset"] {
+    for line in [
+        "override set api planted-override --limit 7 --reason planted-reason",
+        "block api planted-block 1m",
+        "reset api planted-reset",
+    ] {
         run(command("quorate").envs(as_admin.clone()), line, 0);
     }
     let client = Client::builder().endpoints(endpoints.clone()).tls(cluster.pki().tls("shop", "client"));
@@ -55,6 +59,13 @@ async fn viewer_gets_rates_and_a_bundle_without_secrets_also_after_a_node_is_los
         denial = Some(client.check("api", key).deadline(Duration::from_secs(30)).await.expect("a decision"));
     }
     client.report_false_positive(&denial.expect("a decision"), "planted-note").await.expect("it is counted");
+
+    let blocks = until("the operator's short block is audited", async || {
+        let audit = run(command("quorate").envs(as_admin.clone()), "audit --key planted-block --limit 1 -o json", 0);
+        json(&audit.stdout)["entries"].as_array().filter(|entries| !entries.is_empty()).cloned()
+    })
+    .await;
+    assert_eq!((blocks.len(), &blocks[0]["action"], &blocks[0]["detail"]), (1, &"key.block".into(), &"for 1m".into()));
 
     // Every node has counted its own decisions, and any node reports them all.
     let (allowed, denied, timed) = until("the counters are complete", async || {
@@ -69,6 +80,7 @@ async fn viewer_gets_rates_and_a_bundle_without_secrets_also_after_a_node_is_los
     assert_eq!((&top["policies"][0]["name"], &top["policies"][0]["granted_per_second"]), (&"api".into(), &0.0.into()));
     assert!(top["denied_keys"][0]["key"].as_str().is_some_and(|key| key.starts_with("planted-key-")), "{top}");
 
+    viewer("token ls", 4);
     viewer("debug bundle whole.tar.gz", 0);
     let files = unpack(&directory.path().join("whole.tar.gz"));
     let of_nodes =
@@ -78,6 +90,9 @@ async fn viewer_gets_rates_and_a_bundle_without_secrets_also_after_a_node_is_los
     let settings: Vec<toml::Table> = of_nodes("/settings.toml").map(|text| text.parse().expect("it is TOML")).collect();
     let listen: Vec<_> = settings.iter().filter_map(|settings| settings["listen"].as_str()).collect();
     assert_eq!(listen, endpoints);
+    let build = concat!("build: ", env!("CARGO_PKG_VERSION"), ", ");
+    assert_eq!(of_nodes("/build.txt").filter(|text| text.starts_with(build) && text.contains(" CPUs")).count(), 3);
+    assert_eq!(of_nodes("/warnings.txt").filter(|text| text.contains("refused a call")).count(), 1);
     assert!(files["policies.toml"].contains("name = \"api\"") && files["status.txt"].starts_with("cluster "));
     assert_eq!(json(&files["manifest.json"])["missing"], Value::Array(Vec::new()));
     let status = json(&files["status.json"]).to_string();
@@ -99,7 +114,7 @@ async fn viewer_gets_rates_and_a_bundle_without_secrets_also_after_a_node_is_los
     assert_eq!(fs::read(directory.path().join("whole.tar.gz")).expect("it is there"), before);
     assert!(viewer("debug bundle whole.tar.gz --force", 0).stderr.contains(&format!("n3 ({})", endpoints[2])));
     let files = unpack(&directory.path().join("whole.tar.gz"));
-    assert_eq!(files.keys().filter(|path| path.starts_with("nodes/")).count(), 4);
+    assert_eq!(files.keys().filter(|path| path.starts_with("nodes/")).count(), 8);
     assert_eq!(json(&files["manifest.json"])["missing"].as_array().map(Vec::len), Some(1));
     assert_eq!(json(&files["health.json"])["problems"][0]["code"], "unreachable");
 

@@ -1,10 +1,13 @@
-//! Lifts the block of a key.
+//! Blocks a key as an operator, and lifts its block.
+
+use std::time::Duration;
 
 use quorate_proto::{rpc, v1};
 
 use super::on_old_nodes;
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
+use crate::calls::block::block_length;
 use crate::error::Error;
 
 /// The result of [`Admin::unblock`].
@@ -16,6 +19,16 @@ pub struct Unblocked {
 }
 
 impl Admin {
+    /// Like [`Client::block`](crate::Client::block), but tells the cluster that an operator acts, so that the block is
+    /// audited without credentials too. Not part of the stable API.
+    #[doc(hidden)]
+    pub async fn block(&self, policy: &str, key: &str, duration: Duration) -> Result<Duration, Error> {
+        let duration_us = block_length(duration)?.0.unsigned_abs();
+        let request = v1::BlockRequest { policy: policy.to_owned(), key: key.to_owned(), duration_us };
+        let answer = self.call(Idempotency::Idempotent, request, rpc::requests::BLOCK).await.map_err(on_old_nodes)?;
+        Ok(Duration::from_micros(answer.blocked_for_us))
+    }
+
     /// Lifts a key's block. Unlike a [reset](crate::Client::reset), it keeps the key's usage. It needs the right to reset.
     ///
     /// # Errors

@@ -10,6 +10,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use super::warnings::WARNINGS;
 use crate::settings::{LogFormat, LoggingSettings};
 
 /// Default filters for noisy libraries; directives in `logging.level` override them. For example, openraft warns on
@@ -47,10 +48,13 @@ pub(super) fn init(logging: &LoggingSettings) -> ShutdownFilter {
     let lines = lines.with_env_filter(filter).with_writer(stderr::writer);
     let shutdown = ShutdownFilter::default();
     match logging.format {
-        LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).finish().with(shutdown.clone()).init(),
+        LogFormat::Text => {
+            let lines = lines.with_ansi(std::io::stderr().is_terminal());
+            lines.finish().with(&WARNINGS).with(shutdown.clone()).init();
+        }
         LogFormat::Json => {
             let lines = lines.json().flatten_event(true).with_current_span(true).with_span_list(false);
-            lines.finish().with(shutdown.clone()).init();
+            lines.finish().with(&WARNINGS).with(shutdown.clone()).init();
         }
     }
     shutdown

@@ -13,6 +13,7 @@ mod http;
 mod load;
 mod logging;
 mod notify;
+pub(super) mod warnings;
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -143,6 +144,9 @@ async fn serve(
         }
     };
     node.ingress().log_denied_keys(config.log_denied_keys);
+    if config.log_denied_keys {
+        task::spawn(report_omitted_denials(Arc::downgrade(&node)));
+    }
     node.record_settings(&config.given);
     task::spawn(load::measure(Arc::downgrade(&node), settings.threads));
     let _ = metrics_node.set(Arc::downgrade(&node));
@@ -181,6 +185,7 @@ async fn serve(
         node.transfer_leaderships().await;
         drop(stop);
         let _ = server_task.await;
+        node.ingress().hot_keys().report_omissions();
         log_filter.activate();
         node.shutdown().await;
     };
@@ -188,6 +193,15 @@ async fn serve(
     tokio::time::timeout(timeout, stopping).await.map_err(|_| {
         Failure::Failed(format!("the node did not stop within {timeout:?}; no acknowledged decision is lost"))
     })
+}
+
+/// Logs how many denials the log of `node` has omitted, at intervals, until the node is dropped.
+async fn report_omitted_denials(node: Weak<Node>) {
+    loop {
+        tokio::time::sleep(caps::DENIAL_LOG_REPORT_INTERVAL).await;
+        let Some(node) = node.upgrade() else { return };
+        node.ingress().hot_keys().report_omissions();
+    }
 }
 
 /// Serves the metrics and the probes of a process that `began` then. `node` is set once it has started.

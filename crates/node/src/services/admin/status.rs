@@ -128,6 +128,7 @@ pub(super) fn restrict(node: &mut v1::NodeStatus, caller: &Access) {
         None => false,
     });
     node.memory_pressure_unlisted = 0;
+    caller.hide_foreign_advice(node);
     // This advice names the most urgent owner of all.
     if let Some(at) = node.advice_details.iter().position(|advice| advice.code == PRESSURE_ADVICE) {
         let text = node.advice_details.remove(at).to_string();

@@ -13,7 +13,13 @@ use crate::control::Feature;
 use crate::services::forward::{Outgoing, RetrySafety, ServiceCall, policy_named};
 
 impl ServiceCall {
-    pub(super) async fn block(mut self, request: v1::BlockRequest) -> Result<v1::BlockResponse, Status> {
+    /// Blocks a key. A service's short blocks are routine, and are not audited. Without credentials, only `is_admin_call`
+    /// tells an operator from a service.
+    pub(super) async fn block(
+        mut self,
+        request: v1::BlockRequest,
+        is_admin_call: bool,
+    ) -> Result<v1::BlockResponse, Status> {
         let v1::BlockRequest { policy: name, key, duration_us } = request;
         let is_long = CommandKind::of_block(duration_us) == CommandKind::LongBlock;
         self.access.permit(if is_long { Permission::LongBlock } else { Permission::Block }, &name)?;
@@ -27,7 +33,7 @@ impl ServiceCall {
         let duration = Micros(duration_us.min(LONGEST_US as u64) as i64);
         packer.block(0, policy_named(&self.state, &name)?.id, key.as_bytes(), duration);
         let result = self.send(self.hash_of(&key), Outgoing::new(self.frame(packer), RetrySafety::Idempotent)).await;
-        if is_long {
+        if is_long || self.access.is_operator() || (is_admin_call && !self.access.is_authenticated()) {
             self.audit(&result, Action::KeyBlock, &name, &key, &block_detail(duration_us));
         }
         let rest = decided(result?)?.answer.limits.first().and_then(|limit| limit.retry_after);

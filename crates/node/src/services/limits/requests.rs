@@ -104,6 +104,8 @@ impl<C: Cluster> requests_server::Requests for Limits<C> {
     }
 
     async fn block(&self, request: Request<v1::BlockRequest>) -> Reply<v1::BlockResponse> {
-        self.handle(request, ServiceCall::block).await
+        // Only the operator's API names its changes.
+        let is_admin_call = request.metadata().contains_key(trailers::CHANGE_ID);
+        self.handle(request, |call, request| call.block(request, is_admin_call)).await
     }
 }
