@@ -2,7 +2,7 @@
 
 use super::Excuse;
 use crate::workload::service::policies::{CALLS, Gate, UNITS};
-use crate::workload::service::{Customer, Ledger, Order, Record};
+use crate::workload::service::{Customer, Ledger, Order, Record, Reply};
 
 /// The time in which a healthy cluster completes a give-up, in microseconds.
 const GIVE_UP_US: i64 = 500_000;
@@ -43,7 +43,7 @@ pub(super) fn check(
             }
             excuse = if billed == due + charged && lost_give_up(&record, long_outage_at) {
                 Some(Excuse::Outage)
-            } else if billed == 0 && raced_with_refund(&record) {
+            } else if raced_with_refund(&record) && (billed == 0 || billed == charged && left_successor(&record)) {
                 Some(Excuse::RefundById)
             } else {
                 return Err(format!("{order} is billed {billed} under {policy}, but {due} were served: {record:?}"));
@@ -83,11 +83,18 @@ pub(super) fn raced_with_refund(record: &Record) -> bool {
     record.refunds_by_id.iter().any(|(_, ended_at)| record.attempts[by].started_at < *ended_at)
 }
 
+/// Returns whether an attempt started after a refund by ID, and so charged the successor, and was then canceled. Its
+/// reservation stays open at the estimate, because the attempt that did the work has settled the refunded one.
+fn left_successor(record: &Record) -> bool {
+    let follows_refund = |started_at| record.refunds_by_id.iter().any(|(refunded_at, _)| *refunded_at <= started_at);
+    record.attempts.iter().any(|attempt| attempt.reply == Reply::Canceled && follows_refund(attempt.started_at))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::check::served::test_orders;
-    use crate::workload::service::Reply;
+    use crate::workload::service::{Admission, Attempt};
 
     /// Checks one order, with an attempt from 1 s to 2 s, that was billed `times` times.
     fn excuse(reply: Reply, times: u64, long_outage_at: Option<i64>) -> Result<Option<Excuse>, String> {
@@ -101,6 +108,25 @@ mod tests {
     fn order_is_billed_once_if_served_and_otherwise_never() {
         assert_eq!([0, 1, 2].map(|times| excuse(Reply::Served, times, None).is_ok()), [false, true, false]);
         assert_eq!([0, 1].map(|times| excuse(Reply::Canceled, times, None).is_ok()), [true, false]);
+    }
+
+    #[test]
+    fn estimate_is_excused_only_for_a_canceled_successor_of_a_raced_refund() {
+        let excuse = |refund_ms: i64, later: Reply| {
+            let mut customer = Customer::clone(&test_orders(Gate::Pace, &[(0, 0, later)])[0].customer);
+            customer.admission = Admission::Reserve;
+            let order = Order::new(&customer, 0, 7);
+            let attempt = |started_at, reply| Attempt { started_at, ended_at: 3_000_000, reply };
+            order.record().attempts = vec![attempt(1_000_000, Reply::Served), attempt(2_000_000, later)];
+            order.record().served = Some((0, 3_000_000));
+            order.record().refunds_by_id = vec![(refund_ms * 1_000, refund_ms * 1_000)];
+            let bills = limits_of(&order).map(|limit| ((limit.policy, limit.key), limit.charged));
+            check(&Ledger { customers: Vec::new(), bills: bills.into() }, &customer, &[order], None).ok()
+        };
+        assert_eq!(excuse(1_500, Reply::Canceled), Some(vec![Some(Excuse::RefundById)]));
+        assert_eq!(excuse(500, Reply::Canceled), None, "the served attempt came after the refund");
+        assert_eq!(excuse(2_500, Reply::Canceled), None, "no attempt came after the refund");
+        assert_eq!(excuse(1_500, Reply::Served), None, "the later attempt had to settle");
     }
 
     #[test]
