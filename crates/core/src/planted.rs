@@ -455,6 +455,16 @@ faults! {
     GiveUpNamesFirstId,
     /// A successor's ID depends on the attempt number, so each repeat pays for its own. Breaks "Billed equals served".
     SuccessorPerAttempt,
+    /// The test of who is left takes every link for intact. Breaks "No command causes an outage".
+    MajorityIgnoresLinks,
+    /// The test of who is left counts on sick nodes. Breaks "No command causes an outage".
+    MajorityIgnoresSickness,
+    /// The test of who is left refuses a step whenever any node is sick. Breaks "No command causes an outage".
+    MajorityNeedsAllHealthy,
+    /// An answer after its deadline counts as timely. Breaks "Health names the cause".
+    LateAnswerNotCounted,
+    /// The cause of missed deadlines is sought without the disks. Breaks "Health names the cause".
+    CauseIgnoresDisks,
 }
 
 impl Planted {

@@ -46,7 +46,7 @@ pub struct DrainArgs {
     /// Node to drain, as n3, 3 or host:port
     #[arg(value_name = "NODE")]
     node: NodeName,
-    /// Drain even if shards would lose their quorum; asks for confirmation
+    /// Drain even if shards would lose their quorum or depend on a sick node; asks for confirmation
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -39,7 +39,8 @@ impl Admin {
     /// # Errors
     /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the node does not exist.
     /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if `heir` is not another member of the cluster.
-    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the node is the only one.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the node is the only one, or a Raft group would serve
+    ///   worse whichever node took its place.
     pub async fn node_remove(&self, removal: NodeRemoval) -> Result<(), Error> {
         let request = v1::NodeRemoveRequest {
             node: removal.node.0,
@@ -51,7 +52,7 @@ impl Admin {
     }
 
     /// Shuts a node down gracefully, as SIGTERM does: it transfers its leaderships, finishes the requests in flight and
-    /// exits. With `force`, it does so even if a shard loses its quorum.
+    /// exits. With `force`, it does so even if a shard then serves worse.
     ///
     /// ```no_run
     /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
@@ -61,7 +62,7 @@ impl Admin {
     ///
     /// # Errors
     /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the node does not exist.
-    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if a shard would lose its quorum.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if a shard would lose its quorum, or depend on a sick node.
     pub async fn node_drain(&self, node: NodeId, force: bool) -> Result<(), Error> {
         let request = v1::NodeDrainRequest { node: node.0, force };
         // Not idempotent: a supervisor may have restarted the node before a retry arrives.
@@ -83,8 +84,8 @@ impl Admin {
     /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the shard does not exist.
     /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if `from` has no replica of the shard, or `to` already has
     ///   one.
-    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the shard is already moving, or `to` is not a member or
-    ///   is unreachable.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the shard is already moving, if `to` is not a member or
+    ///   is unreachable, or if the shard would lose its quorum or depend on a sick node.
     pub async fn shard_move(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), Error> {
         let request = v1::ShardMoveRequest { shard: shard.0, from: from.0, to: to.0 };
         self.call(Idempotency::NonIdempotent, request, rpc::admin::SHARD_MOVE).await?;

@@ -13,6 +13,7 @@ pub(crate) mod backups;
 pub mod command;
 mod compat;
 mod erasures;
+pub(crate) mod majority;
 mod membership;
 pub mod parts;
 pub mod placement;

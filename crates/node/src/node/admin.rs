@@ -133,6 +133,7 @@ impl Cluster for Node {
             broken_links: self.member().map_or_else(Vec::new, |member| member.broken_links()),
             sync_us: self.member().map_or(0, |member| member.sync_latency().as_micros() as u64),
             deadline_us: self.ingress.latency().usual_deadline().unwrap_or_default().as_micros() as u64,
+            round_trip_us: self.round_trip_to_majority().as_micros() as u64,
             false_positives: self.reports.counts().into_iter().collect(),
             ..self.member().map(|member| member.status()).unwrap_or_default()
         };

@@ -15,10 +15,11 @@ use super::candidate::Candidate;
 use crate::auth::{Access, Action};
 use crate::caps;
 use crate::control::ControlCommand;
+use crate::control::majority::Majority;
 use crate::services::Cluster as _;
 use crate::services::admin::audit::commit_audited;
 use crate::services::admin::cluster_status;
-use crate::services::admin::members::{group_name, quorum_without};
+use crate::services::admin::members::group_name;
 
 /// The reason why a member is not replaced now.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -68,11 +69,10 @@ fn ensure_replaceable(node: NodeId, status: &v1::ClusterStatusResponse) -> Resul
     if status.nodes.iter().any(|other| other.id == node.0 && other.reachable) {
         return Err(Obstacle::Running(node));
     }
-    let has_leader = |group: GroupId| {
-        status.control.iter().chain(&status.shards).any(|one| one.id == group.0 && ![0, node.0].contains(&one.leader))
-    };
-    match quorum_without(status, node).find(|(group, has_quorum)| !has_quorum || !has_leader(*group)) {
-        Some((group, _)) => Err(Obstacle::NoMajority { node, group }),
+    let works =
+        |group: Majority<'_>| group.survives_without(node) && group.leader().is_some_and(|leader| leader != node);
+    match Majority::on(status, node).find(|group| !works(*group)) {
+        Some(group) => Err(Obstacle::NoMajority { node, group: group.id() }),
         None => Ok(()),
     }
 }

@@ -24,9 +24,9 @@ use super::failure::Failure;
 use super::join::confirm_identity;
 use super::member::RunningMember;
 use crate::caps;
+use crate::control::majority::Majority;
 use crate::identity::ClusterId;
 use crate::services::admin::cluster_status;
-use crate::services::admin::members::quorum_without;
 use crate::transport::JoinError;
 
 /// Runs whenever no member has called this node for a while, and asks the others whether it is still a member.
@@ -96,7 +96,7 @@ async fn is_removed(node: &Node, member: &RunningMember) -> Option<String> {
 
 /// Returns the groups with a replica on `node` that have a quorum without it.
 fn groups_with_quorum_without(status: &v1::ClusterStatusResponse, node: NodeId) -> BTreeSet<GroupId> {
-    quorum_without(status, node).filter(|(_, has_quorum)| *has_quorum).map(|(group, _)| group).collect()
+    Majority::on(status, node).filter(|group| group.survives_without(node)).map(Majority::id).collect()
 }
 
 /// Periodically checks whether another process answers at this node's address with this node's identity, which means

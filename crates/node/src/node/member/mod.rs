@@ -23,7 +23,6 @@ mod recovery;
 mod replicas;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -43,7 +42,7 @@ use super::environment::Environment;
 use super::failure::{self, Failed, Failure};
 use super::member_file::MemberFile;
 use super::replica::Replica;
-use crate::clock::{ClockQuery, ClusterClock, Wall, clock_from_wire};
+use crate::clock::{ClockQuery, ClusterClock};
 use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, ControlState};
 use crate::fitness::Fitness;
 use crate::identity::Identity;
@@ -159,7 +158,7 @@ impl RunningMember {
 
         let clock = ClusterClock::new(me.node, Arc::clone(&env.clock));
         clock.support_round_trip(config::supported_round_trip(&settings.raft));
-        let (ask, group) = (ask_clock(Arc::clone(&transport)), control.clone());
+        let (ask, group) = (ask_clock(&clock, Arc::clone(&transport)), control.clone());
         let voters = move || group.voters();
         let registry = ShardRegistry::start(ingress, clock, state.clone(), voters, ask, clients, settings.checks.queue);
         let disk_guard = Mutex::new(DiskGuard::new(settings.log.segment_bytes));
@@ -370,13 +369,9 @@ impl RunningMember {
 }
 
 /// Returns a function that reads another node's clock through `transport`.
-fn ask_clock(transport: Arc<dyn Transport>) -> Box<ClockQuery> {
-    Box::new(move |node| {
-        let call = Call { group: GroupId::CONTROL, kind: Kind::Clock, body: Bytes::new() };
-        read_clock(transport.call(node, call, caps::STATUS_TIMEOUT)).boxed()
+fn ask_clock(clock: &ClusterClock, transport: Arc<dyn Transport>) -> Box<ClockQuery> {
+    clock.query(move |node, body| {
+        let call = Call { group: GroupId::CONTROL, kind: Kind::Clock, body };
+        transport.call(node, call, caps::STATUS_TIMEOUT).map(Result::ok).boxed()
     })
-}
-
-async fn read_clock(answer: impl Future<Output = Result<Bytes, CallError>>) -> Option<Wall> {
-    clock_from_wire(&answer.await.ok()?)
 }

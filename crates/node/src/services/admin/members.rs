@@ -16,6 +16,8 @@ use super::cluster::Cluster;
 use super::status::query_status;
 use crate::caps;
 use crate::control::command::node_from_wire;
+use crate::control::majority::{Harm, Majority};
+use crate::control::placement::repair::is_down;
 use crate::control::{ControlCommand, ControlState};
 use crate::transport::CallError;
 
@@ -27,8 +29,49 @@ pub(super) async fn remove(
     timeout: Duration,
 ) -> Result<(), Status> {
     let v1::NodeRemoveRequest { node, heir, undo } = request;
-    let command = ControlCommand::RemoveNode { node: NodeId(node), heir: node_from_wire(heir), undo };
-    outcome(commit_audited(cluster, command, entry, true, Instant::now() + timeout).await)
+    let (node, deadline) = (NodeId(node), Instant::now() + timeout);
+    let command = ControlCommand::RemoveNode { node, heir: node_from_wire(heir), undo };
+    if !undo
+        && let Some(state) = cluster.state()
+        && state.nodes.get(&node).is_some_and(|node| !node.is_leaving())
+    {
+        let mut leaving = ControlState::clone(&state);
+        leaving.apply(command.clone());
+        // The rebalancer tests each move again, so a removal need not fail because a silent node delays the status.
+        let status = tokio::time::timeout(timeout / 2, query_status(cluster)).await.unwrap_or_default();
+        ensure_removable(&leaving, &status, node).map_err(|(group, harm)| {
+            Status::failed_precondition(format!("cannot remove {node}: {} {harm}", group_name(group)))
+        })?;
+    }
+    outcome(commit_audited(cluster, command, entry, true, deadline).await)
+}
+
+/// Fails if a group would serve worse whichever nodes took the place of `node`, which is leaving in `state`. If no node
+/// can take it yet, the removal only waits.
+fn ensure_removable(
+    state: &ControlState,
+    status: &v1::ClusterStatusResponse,
+    node: NodeId,
+) -> Result<(), (GroupId, Harm)> {
+    let is_up = |node: NodeId| status.nodes.iter().any(|one| one.id == node.0 && !is_down(one));
+    for group in Majority::on(status, node) {
+        let voters = group.voters();
+        let others = || voters.iter().copied().filter(|voter| *voter != node);
+        let free = || state.live_members().map(|member| member.id).filter(|member| !voters.contains(member));
+        let choices: Vec<Vec<NodeId>> = match group.id().shard() {
+            _ if !voters.contains(&node) => continue,
+            None => vec![state.next_voters(&voters, is_up).into_iter().collect()],
+            Some(_) if free().next().is_none() && voters.len().is_multiple_of(2) && others().all(is_up) => {
+                vec![others().collect()]
+            }
+            Some(_) => free().filter(|heir| is_up(*heir)).map(|heir| others().chain([heir]).collect()).collect(),
+        };
+        let harms: Option<Vec<Harm>> = choices.iter().map(|voters| group.ensure_can_change_to(voters).err()).collect();
+        if let Some(&[harm, ..]) = harms.as_deref() {
+            return Err((group.id(), harm));
+        }
+    }
+    Ok(())
 }
 
 /// Starts to move one replica of a shard to another node.
@@ -54,14 +97,19 @@ pub(super) async fn move_shard(
     if info.replicas.contains(&to) {
         return Err(Status::invalid_argument(format!("the target, {to}, already holds a replica of {shard}")));
     }
-    // A move to an unreachable node would stay in progress until the node returns, and would block other moves.
-    if !is_move_back && let Some(problem) = unreachable(&query_status(cluster).await, to) {
-        return Err(Status::failed_precondition(format!(
-            "cannot move the replica of {shard}: {to} is unreachable ({problem}); start it first"
-        )));
-    }
     let mut replicas = info.replicas.clone();
     replicas[at] = to;
+    if !is_move_back {
+        let refuse = |why| Status::failed_precondition(format!("cannot move the replica of {shard}: {why}"));
+        let status = query_status(cluster).await;
+        // A move to an unreachable node would stay in progress until the node returns, and would block other moves.
+        if let Some(problem) = unreachable(&status, to) {
+            return Err(refuse(format!("{to} is unreachable ({problem}); start it first")));
+        }
+        if let Some(group) = Majority::of(&status, shard.into()) {
+            group.ensure_can_change_to(&replicas).map_err(|harm| refuse(format!("the shard {harm}")))?;
+        }
+    }
     outcome(commit_audited(cluster, ControlCommand::PlaceShard(shard, replicas), entry, true, deadline).await)
 }
 
@@ -175,37 +223,33 @@ pub(super) async fn drain(
     })
 }
 
-/// A drain was rejected because `group` needs `node` for its quorum.
+/// A drain was rejected because `group` needs `node`.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "without {node}, {} would have no quorum of up-to-date replicas and could make no decisions; bring the other nodes \
-     up first, or force the drain",
-    group_name(*.group)
-)]
+#[error("without {node}, {} {harm}, or force the drain", group_name(*.group))]
 pub(crate) struct QuorumLoss {
     node: NodeId,
     group: GroupId,
+    harm: Harm,
 }
 
 pub(crate) fn group_name(group: GroupId) -> String {
     group.shard().map_or("the control group".to_owned(), |shard| format!("shard {}", shard.0))
 }
 
-/// Shuts this node down, unless `force` is unset and a group would lose its quorum.
+/// Shuts this node down, unless `force` is unset and a group would serve worse without it.
 ///
 /// The node announces that it is stopping before it checks the quorums. If two nodes are drained concurrently, at least
 /// one therefore sees the other's announcement.
 ///
 /// # Errors
 ///
-/// Fails with the group that needs this node for its quorum.
+/// Fails with the group that needs this node.
 pub(crate) async fn stop(cluster: &dyn Cluster, force: bool) -> Result<(), QuorumLoss> {
     let mut guard = StoppingGuard::announce(cluster);
-    if !force
-        && let Some(me) = cluster.me()
-        && let Some(group) = group_needing(&query_status(cluster).await, me)
-    {
-        return Err(QuorumLoss { node: me, group });
+    if !force && let Some(node) = cluster.me() {
+        for group in Majority::on(&query_status(cluster).await, node) {
+            group.ensure_can_spare(node).map_err(|harm| QuorumLoss { node, group: group.id(), harm })?;
+        }
     }
     guard.confirmed = true;
     cluster.drain();
@@ -234,31 +278,6 @@ impl Drop for StoppingGuard<'_> {
     }
 }
 
-/// Returns a group that has no quorum without `node`, if there is one.
-fn group_needing(status: &v1::ClusterStatusResponse, node: NodeId) -> Option<GroupId> {
-    quorum_without(status, node).find(|(_, has_quorum)| !has_quorum).map(|(group, _)| group)
-}
-
-/// Returns each group that has a replica on `node`, and whether the group has a quorum without it. Voters that lag,
-/// have a problem or are stopping do not count.
-pub(crate) fn quorum_without(
-    status: &v1::ClusterStatusResponse,
-    node: NodeId,
-) -> impl Iterator<Item = (GroupId, bool)> {
-    let groups = status.control.iter().chain(&status.shards);
-    let held = groups.filter(move |group| group.replicas.iter().any(|replica| replica.node == node.0));
-    held.map(move |group| {
-        let leader = group.replicas.iter().find(|replica| replica.node == group.leader);
-        let lags = |node: u64| leader.is_some_and(|leader| leader.lagging.contains(&node));
-        let stops = |node: u64| status.nodes.iter().any(|one| one.id == node && one.stops);
-        let stays = |replica: &&v1::ReplicaStatus| {
-            replica.problem.is_empty() && replica.node != node.0 && !lags(replica.node) && !stops(replica.node)
-        };
-        let voters = || group.replicas.iter().filter(|replica| replica.voter);
-        (GroupId(group.id), voters().filter(stays).count() * 2 > voters().count())
-    })
-}
-
 /// Commits an idempotent command. A conflict is reported as `FAILED_PRECONDITION`.
 pub(super) async fn commit_idempotent(
     cluster: &dyn Cluster,
@@ -284,34 +303,27 @@ mod tests {
     use crate::services::admin::status::assemble;
 
     #[test]
-    fn node_is_needed_if_the_other_healthy_voters_are_no_quorum() {
-        let replica = |node| v1::ReplicaStatus { node, voter: true, ..Default::default() };
-        let group =
-            v1::ShardStatus { id: 7, leader: 1, replicas: (1..=3).map(replica).collect(), ..Default::default() };
-        let node = |id| v1::NodeStatus { id, reachable: true, ..Default::default() };
-        let healthy = v1::ClusterStatusResponse {
-            nodes: (1..=4).map(node).collect(),
-            shards: vec![group],
-            ..v1::ClusterStatusResponse::default()
+    fn removal_is_refused_only_if_every_heir_leaves_a_group_worse_off() {
+        let mut state = sample_state();
+        // n2 is down, and the links of n1 to `cut` are broken.
+        let remove_n3 = |state: &ControlState, cut: &[u64]| {
+            let answer = |node: NodeId| {
+                let groups = [0].into_iter().chain(state.shards_of(node).map(|shard| shard.id.0));
+                let replicas = groups.map(|shard| v1::ReplicaStatus { shard, ..Default::default() }).collect();
+                let broken_links = if node == NodeId(1) { cut.to_vec() } else { Vec::new() };
+                let status = v1::NodeStatus { replicas, broken_links, ..Default::default() };
+                (node, if node == NodeId(2) { Err("connection refused".to_owned()) } else { Ok(status) })
+            };
+            let status = assemble(state, state.nodes.keys().copied().map(answer).collect());
+            let mut leaving = state.clone();
+            leaving.apply(ControlCommand::RemoveNode { node: NodeId(3), heir: None, undo: false });
+            ensure_removable(&leaving, &status, NodeId(3)).map_err(|(_, harm)| harm)
         };
-        assert_eq!(group_needing(&healthy, NodeId(1)), None);
-        let groups = [1, 4].map(|node| quorum_without(&healthy, NodeId(node)).collect::<Vec<_>>());
-        assert_eq!(groups, [vec![(GroupId(7), true)], Vec::new()]);
-        let changed = |change: &dyn Fn(&mut v1::ClusterStatusResponse)| {
-            let mut status = healthy.clone();
-            change(&mut status);
-            [1, 2, 4].map(|node| group_needing(&status, NodeId(node)).is_some())
-        };
-        assert_eq!(
-            changed(&|status| status.nodes[1].stops = true),
-            [true, false, false],
-            "a stopping node (n2) must not count toward the quorum"
-        );
-        assert_eq!(changed(&|status| status.shards[0].replicas[0].lagging = vec![3]), [true, true, false]);
-        assert_eq!(
-            changed(&|status| status.shards[0].replicas[2].problem = "node is unreachable".into()),
-            [true, true, false]
-        );
+        assert_eq!(remove_n3(&state, &[]), Ok(()), "the removal waits for a fourth node");
+        state.apply(ControlCommand::AddNode { address: "node-4:7600".into(), zone: String::new() });
+        state.apply(ControlCommand::NodeArrived(NodeId(4)));
+        assert_eq!(remove_n3(&state, &[]), Ok(()));
+        assert_eq!(remove_n3(&state, &[4]), Err(Harm::BrokenLink(NodeId(1), NodeId(4))));
     }
 
     #[test]
@@ -342,7 +354,7 @@ mod tests {
             (status.shards[0].leader, replicas.map(|replica| replica.node).collect::<Vec<_>>())
         };
         let has_quorum_without = |status: &v1::ClusterStatusResponse, node| {
-            quorum_without(status, NodeId(node)).any(|(group, has_quorum)| group == GroupId(1) && has_quorum)
+            Majority::of(status, GroupId(1)).unwrap().survives_without(NodeId(node))
         };
         let one_dead = status_with(&[4], &[&[1, 2, 3]]);
         assert_eq!(voters(&one_dead), (1, vec![1, 2, 3]));

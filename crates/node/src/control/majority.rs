@@ -1,0 +1,299 @@
+//! The one test of who is left: whether a group serves as well without a node, or with other voters, as it does now.
+//!
+//! Drains, removals, replacements and moves of replicas all use it, whether an operator or the rebalancer starts them.
+//! It is a pure function of the cluster's status.
+//!
+//! The present is judged by who responds, and the future only by who can be relied on. So two nodes that are drained at
+//! once cannot excuse each other, while a step that changes nothing for callers always passes.
+
+use std::collections::BTreeSet;
+
+use quorate_core::{GroupId, NodeId};
+use quorate_proto::v1;
+
+use super::placement::repair::is_down;
+
+/// The codes of the warnings of a node that delays every commit that needs it.
+const SYMPTOMS: [&str; 3] = ["starved", "network_unstable", "disk_slow"];
+
+/// The service that a group's callers get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Service {
+    None,
+    /// Every majority includes a sick node.
+    Slow,
+    Full,
+}
+
+/// The way in which a step would harm a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Harm {
+    #[error("would have no quorum of up-to-date replicas and could make no decisions; bring the other nodes up first")]
+    TooFew,
+    #[error(
+        "would have no quorum and could make no decisions, because {0} and {1} cannot reach each other; repair the \
+         network between them first"
+    )]
+    BrokenLink(NodeId, NodeId),
+    #[error(
+        "would need {0} for every decision, and that node is too slow for the callers' deadlines; see `quorate cluster \
+         health`, and repair it first"
+    )]
+    SickNode(NodeId),
+}
+
+/// One group, as the cluster's status shows it.
+#[derive(Clone, Copy)]
+pub(crate) struct Majority<'a> {
+    nodes: &'a [v1::NodeStatus],
+    group: &'a v1::ShardStatus,
+}
+
+impl<'a> Majority<'a> {
+    /// Returns the control group and the shards.
+    pub(crate) fn of_all(status: &'a v1::ClusterStatusResponse) -> impl Iterator<Item = Majority<'a>> {
+        status.control.iter().chain(&status.shards).map(|group| Majority { nodes: &status.nodes, group })
+    }
+
+    /// Returns the groups that have a replica on `node`.
+    pub(crate) fn on(status: &'a v1::ClusterStatusResponse, node: NodeId) -> impl Iterator<Item = Majority<'a>> {
+        Majority::of_all(status).filter(move |majority| majority.replica(node).is_some())
+    }
+
+    pub(crate) fn of(status: &'a v1::ClusterStatusResponse, group: GroupId) -> Option<Majority<'a>> {
+        Majority::of_all(status).find(|majority| majority.id() == group)
+    }
+
+    pub(crate) fn id(self) -> GroupId {
+        GroupId(self.group.id)
+    }
+
+    pub(crate) fn leader(self) -> Option<NodeId> {
+        (self.group.leader != 0).then_some(NodeId(self.group.leader))
+    }
+
+    /// Returns all voters, old and new ones during a membership change.
+    pub(crate) fn voters(self) -> BTreeSet<NodeId> {
+        self.group.replicas.iter().filter(|replica| replica.voter).map(|replica| NodeId(replica.node)).collect()
+    }
+
+    /// Returns whether the group could commit without `node`.
+    pub(crate) fn survives_without(self, node: NodeId) -> bool {
+        self.future(&self.voter_sets(), Some(node)) > Service::None
+    }
+
+    /// Fails if the group would serve worse than now once `node` has stopped.
+    pub(crate) fn ensure_can_spare(self, node: NodeId) -> Result<(), Harm> {
+        self.ensure_no_worse(&self.voter_sets(), Some(node))
+    }
+
+    /// Fails if the group would serve worse than now with these `voters`. A change to them that has begun always passes,
+    /// because the group then needs their majority anyway.
+    pub(crate) fn ensure_can_change_to(self, voters: &[NodeId]) -> Result<(), Harm> {
+        let voters = BTreeSet::from_iter(voters.iter().copied());
+        if self.voter_sets().contains(&voters) {
+            return Ok(());
+        }
+        self.ensure_no_worse(&[voters], None)
+    }
+
+    fn ensure_no_worse(self, sets: &[BTreeSet<NodeId>], gone: Option<NodeId>) -> Result<(), Harm> {
+        let future = self.future(sets, gone);
+        // Checks do not wait for the control group, so its speed does not matter.
+        let needed = if self.id() == GroupId::CONTROL { self.present().min(Service::Slow) } else { self.present() };
+        if quorate_core::planted!(MajorityNeedsAllHealthy)
+            && let Some(sick) = self.voters().into_iter().find(|node| self.is_sick(*node))
+        {
+            return Err(Harm::SickNode(sick));
+        }
+        if future >= needed {
+            return Ok(());
+        }
+        let left = || sets.iter().flatten().copied().filter(|node| self.stays(*node, gone));
+        let harm = match future {
+            Service::None if !self.has_count(sets, |node| self.stays(node, gone)) => None,
+            Service::None => left()
+                .find_map(|a| left().find(|b| !self.are_linked(a, *b)).map(|b| Harm::BrokenLink(a.min(b), a.max(b)))),
+            _ => left().find(|node| self.is_sick(*node)).map(Harm::SickNode),
+        };
+        Err(harm.unwrap_or(Harm::TooFew))
+    }
+
+    fn present(self) -> Service {
+        let sets = self.voter_sets();
+        if self.has_quorum(&sets, |node| self.is_up(node) && !self.is_sick(node)) {
+            Service::Full
+        } else if self.has_count(&sets, |node| self.is_up(node)) {
+            // A link that counts as broken may only be lossy.
+            Service::Slow
+        } else {
+            Service::None
+        }
+    }
+
+    fn future(self, sets: &[BTreeSet<NodeId>], gone: Option<NodeId>) -> Service {
+        if self.has_quorum(sets, |node| self.stays(node, gone) && !self.is_sick(node)) {
+            Service::Full
+        } else if self.has_quorum(sets, |node| self.stays(node, gone)) {
+            Service::Slow
+        } else {
+            Service::None
+        }
+    }
+
+    /// Returns whether one of the nodes that `count` reaches a majority of each set among them, so that it could lead.
+    fn has_quorum(self, sets: &[BTreeSet<NodeId>], counts: impl Fn(NodeId) -> bool) -> bool {
+        let mut candidates = sets.iter().flatten().copied().filter(|node| counts(*node));
+        candidates.any(|leader| self.has_count(sets, |node| counts(node) && self.are_linked(leader, node)))
+    }
+
+    fn has_count(self, sets: &[BTreeSet<NodeId>], counts: impl Fn(NodeId) -> bool) -> bool {
+        sets.iter().all(|set| set.iter().filter(|node| counts(**node)).count() * 2 > set.len())
+    }
+
+    /// Returns the sets of which a quorum needs a majority each.
+    fn voter_sets(self) -> Vec<BTreeSet<NodeId>> {
+        match self.leading_replica().filter(|leader| !leader.voters.is_empty()) {
+            Some(leader) => leader.voters.iter().map(|set| set.nodes.iter().copied().map(NodeId).collect()).collect(),
+            None => vec![self.voters()],
+        }
+    }
+
+    /// Returns whether `node` responds and can store entries. A future voter need not have its replica yet.
+    fn is_up(self, node: NodeId) -> bool {
+        let has_failed = self.replica(node).is_some_and(|replica| replica.voter && !replica.problem.is_empty());
+        !has_failed && self.node(node).is_some_and(|status| !is_down(status))
+    }
+
+    fn stays(self, node: NodeId, gone: Option<NodeId>) -> bool {
+        let lags = self.leading_replica().is_some_and(|leader| leader.lagging.contains(&node.0));
+        let stops = self.node(node).is_some_and(|status| status.stops);
+        Some(node) != gone && self.is_up(node) && !lags && !stops
+    }
+
+    /// Returns whether `node` has a symptom, or takes longer to acknowledge an entry than callers of the cluster wait.
+    fn is_sick(self, node: NodeId) -> bool {
+        if quorate_core::planted!(MajorityIgnoresSickness) {
+            return false;
+        }
+        let Some(status) = self.node(node) else { return false };
+        let deadline_us = self.nodes.iter().map(|node| node.deadline_us).filter(|us| *us > 0).min();
+        deadline_us.is_some_and(|deadline_us| status.sync_us.saturating_add(status.round_trip_us) > deadline_us)
+            || status.warning_details.iter().any(|warning| SYMPTOMS.contains(&&*warning.code))
+    }
+
+    fn are_linked(self, a: NodeId, b: NodeId) -> bool {
+        if quorate_core::planted!(MajorityIgnoresLinks) {
+            return true;
+        }
+        let reports = |from, to: NodeId| self.node(from).is_some_and(|status| status.broken_links.contains(&to.0));
+        !reports(a, b) && !reports(b, a)
+    }
+
+    fn node(self, node: NodeId) -> Option<&'a v1::NodeStatus> {
+        self.nodes.iter().find(|status| status.id == node.0)
+    }
+
+    fn replica(self, node: NodeId) -> Option<&'a v1::ReplicaStatus> {
+        self.group.replicas.iter().find(|replica| replica.node == node.0)
+    }
+
+    fn leading_replica(self) -> Option<&'a v1::ReplicaStatus> {
+        self.replica(self.leader()?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SHARD: GroupId = GroupId(7);
+    const OK: Result<(), Harm> = Ok(());
+    const TOO_FEW: Result<(), Harm> = Err(Harm::TooFew);
+
+    /// Returns five nodes with a shard on the first `voters`, which n1 leads. `faults` are separated by commas.
+    fn cluster(voters: u64, faults: &str) -> v1::ClusterStatusResponse {
+        let replica = |node| v1::ReplicaStatus { node, voter: true, ..Default::default() };
+        let replicas = (1..=voters).map(replica).collect();
+        let mut shard = v1::ShardStatus { id: SHARD.0, leader: 1, replicas, ..Default::default() };
+        let node = |id| v1::NodeStatus { id, reachable: true, deadline_us: 50_000, ..Default::default() };
+        let mut nodes = Vec::from_iter((1..=5).map(node));
+        for fault in faults.split_terminator(", ") {
+            let (id, what) = fault.split_once(' ').unwrap();
+            let node = &mut nodes[id.parse::<usize>().unwrap() - 1];
+            match (what, what.strip_prefix("cannot reach ")) {
+                ("down", _) => node.reachable = false,
+                ("stops", _) => node.stops = true,
+                ("lags", _) => shard.replicas[0].lagging.push(node.id),
+                ("failed", _) => shard.replicas[node.id as usize - 1].problem = "it has stopped".into(),
+                ("syncs slowly", _) => node.sync_us = 60_000,
+                ("is far", _) => node.round_trip_us = 60_000,
+                (_, Some(peer)) => node.broken_links.push(peer.parse().unwrap()),
+                (code, None) => node.warning_details.push(v1::NodeProblem::new(code, "", "")),
+            }
+        }
+        v1::ClusterStatusResponse { nodes, shards: vec![shard], ..Default::default() }
+    }
+
+    #[test]
+    fn node_can_stop_unless_callers_would_be_served_worse() {
+        let link = Err(Harm::BrokenLink(NodeId(1), NodeId(2)));
+        let sick = Err(Harm::SickNode(NodeId(2)));
+        for (faults, expected) in [
+            ("", [OK, OK, OK]),
+            ("2 down", [TOO_FEW, OK, TOO_FEW]),
+            ("2 lags", [TOO_FEW, OK, TOO_FEW]),
+            ("2 failed", [TOO_FEW, OK, TOO_FEW]),
+            ("2 disk_hung", [TOO_FEW, OK, TOO_FEW]),
+            ("2 stops", [TOO_FEW, OK, TOO_FEW]),
+            ("1 stops, 2 stops, 3 stops", [TOO_FEW; 3]),
+            ("2 cannot reach 1", [OK, OK, link]),
+            ("2 starved", [sick, OK, sick]),
+            ("2 network_unstable", [sick, OK, sick]),
+            ("2 syncs slowly", [sick, OK, sick]),
+            ("2 is far", [sick, OK, sick]),
+            ("1 is far, 2 is far, 3 is far", [OK; 3]),
+            ("2 clock_skew", [OK; 3]),
+            ("1 disk_slow, 2 disk_slow, 3 disk_slow", [OK; 3]),
+            ("2 down, 3 down", [OK; 3]),
+        ] {
+            let status = cluster(3, faults);
+            let shard = Majority::of(&status, SHARD).unwrap();
+            assert_eq!([1, 2, 3].map(|node| shard.ensure_can_spare(NodeId(node))), expected, "{faults}");
+        }
+        assert_eq!(Majority::on(&cluster(3, ""), NodeId(4)).count(), 0);
+    }
+
+    #[test]
+    fn five_voters_need_a_leader_that_reaches_two_others() {
+        let can_spare_n5 = |faults| Majority::of(&cluster(5, faults), SHARD).unwrap().ensure_can_spare(NodeId(5));
+        assert_eq!(can_spare_n5("4 down, 1 cannot reach 2"), OK);
+        assert_eq!(
+            can_spare_n5("4 down, 1 cannot reach 2, 3 cannot reach 2"),
+            Err(Harm::BrokenLink(NodeId(1), NodeId(2)))
+        );
+        assert_eq!(can_spare_n5("3 down, 4 down"), TOO_FEW);
+    }
+
+    #[test]
+    fn replica_moves_unless_the_new_voters_would_serve_worse() {
+        let from_n3_to_n4 =
+            |faults| Majority::of(&cluster(3, faults), SHARD).unwrap().ensure_can_change_to(&[1, 2, 4].map(NodeId));
+        for faults in ["", "3 down", "2 down", "4 starved", "1 cannot reach 2", "2 starved, 3 starved, 4 starved"] {
+            assert_eq!(from_n3_to_n4(faults), OK, "{faults}");
+        }
+        assert_eq!(from_n3_to_n4("2 down, 4 cannot reach 1"), Err(Harm::BrokenLink(NodeId(1), NodeId(4))));
+        assert_eq!(from_n3_to_n4("2 down, 4 starved"), Err(Harm::SickNode(NodeId(4))));
+        assert_eq!(from_n3_to_n4("2 down, 4 disk_hung"), TOO_FEW);
+    }
+
+    #[test]
+    fn membership_change_needs_both_majorities_and_may_always_finish() {
+        let mut status = cluster(4, "2 down, 4 starved");
+        status.shards[0].replicas[0].voters =
+            [[1, 2, 3], [1, 2, 4]].map(|set| v1::VoterSet { nodes: set.into() }).into();
+        let shard = Majority::of(&status, SHARD).unwrap();
+        assert_eq!([3, 4].map(|node| shard.survives_without(NodeId(node))), [false; 2]);
+        assert_eq!(shard.ensure_can_change_to(&[1, 2, 4].map(NodeId)), OK);
+    }
+}
