@@ -184,6 +184,8 @@ pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a read-only admin call waits for one node before it also asks another, unless the deadline is too close. It
 /// is longer than a partitioned node takes to notice the partition.
 pub(crate) const ADMIN_HEDGE_DELAY: Duration = Duration::from_millis(1500);
+/// Time for which a read that has a stale answer waits for a current one. It covers another stale node and a silent one.
+pub(crate) const ADMIN_STALE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Rounds over all endpoints after which a call of `Admin`, or of `Limits` without a client, ends if no node has responded.
 pub(crate) const UNANSWERED_ROUNDS: u32 = 3;
 /// Default deadline of a call of `Limits`. It covers a failover.

@@ -7,6 +7,9 @@
 //! A node that accepts a call and never finishes it looks the same as a busy node. Read-only calls are therefore
 //! hedged: after a short delay they also go to the next node. Endpoints that did not respond are tried last in later
 //! calls.
+//!
+//! A node that cannot catch up with the cluster labels its answer to a read as stale. The first such answer is returned
+//! only if no other node gives a current one in time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -41,6 +44,7 @@ pub(super) const SNAPSHOT_SAVE: &str = "/quorate.v1.Admin/SnapshotSave";
 pub(super) struct Answer<'a> {
     pub(super) address: &'a str,
     message: Bytes,
+    is_stale: bool,
     /// The responses to [`SNAPSHOT_SAVE`].
     pub(super) stream: Option<Box<Streaming<Bytes>>>,
 }
@@ -72,7 +76,7 @@ impl Admin {
         let (mut headers, _, call) = call.into_parts();
         Box::pin(async move {
             if let Some(message) = self.fake.0.as_ref().and_then(|fake| fake.answer_at_once(call.path, &call.message)) {
-                return Ok(Answer { address: "the fake cluster", message: message?, stream: None });
+                return Ok(Answer { address: "the fake cluster", message: message?, is_stale: false, stream: None });
             }
             let failures = Failures::new(idempotency, self.deadline);
             // If a token's provider hangs, the call fails at its deadline below.
@@ -91,7 +95,7 @@ impl Admin {
             if self.change_id.is_some() {
                 mark_resend(&mut headers);
             }
-            fail_over(&mut AdminAttempts {
+            let mut attempts = AdminAttempts {
                 admin: self,
                 call,
                 headers,
@@ -100,8 +104,16 @@ impl Admin {
                 asked,
                 hedge_at: None,
                 node_specific_error: None,
-            })
-            .await
+                stale: None,
+            };
+            let outcome = fail_over(&mut attempts).await;
+            match attempts.stale {
+                Some(stale) if outcome.is_err() && !stale.is_superseded => {
+                    self.cluster.record_stale_read();
+                    stale.outcome
+                }
+                _ => outcome,
+            }
         })
     }
 
@@ -148,13 +160,16 @@ impl Admin {
                     return Ok(response.map(|it| Answer {
                         address,
                         message: Bytes::new(),
+                        is_stale: false,
                         stream: Some(Box::new(it)),
                     }));
                 }
                 Link::Grpc(channel) => rpc::unary(channel, request).await,
                 Link::Fake(nodes) => nodes.exchange(path, request.map(|call| call.message)).await,
             };
-            response.map(|response| response.map(|message| Answer { address, message, stream: None }))
+            let response = response?;
+            let is_stale = is_stale(response.metadata());
+            Ok::<_, Status>(response.map(|message| Answer { address, message, is_stale, stream: None }))
         };
         let answer = match timeout_at(deadline, exchange).await {
             Ok(Ok(answer)) => Ok(answer),
@@ -163,7 +178,10 @@ impl Admin {
             Ok(Err(status)) => Err(AttemptError::Status(status)),
             Err(_) => return Err(AttemptError::Timeout),
         };
-        self.cluster.unresponsive().remove(address);
+        // Later calls try a stale node last, like a silent one.
+        if !answer.as_ref().map_or_else(AttemptError::is_stale, |answer| answer.get_ref().is_stale) {
+            self.cluster.unresponsive().remove(address);
+        }
         let answer = answer?;
         if let Some(cluster) = answer.metadata().get(CLUSTER).and_then(|cluster| cluster.to_str().ok()) {
             self.cluster.pin_to(cluster);
@@ -186,6 +204,16 @@ struct AdminAttempts<'a> {
     /// A refusal in this round that another node may not share: this one may have left the cluster, or run an older
     /// release.
     node_specific_error: Option<Error>,
+    stale: Option<StaleRead<'a>>,
+}
+
+/// The first outcome of a read that its node has labeled as stale.
+struct StaleRead<'a> {
+    outcome: Result<Answer<'a>, Error>,
+    /// The end of the wait for a current node.
+    until: Instant,
+    /// Whether a current node has refused the read.
+    is_superseded: bool,
 }
 
 impl<'a> Attempts for AdminAttempts<'a> {
@@ -213,9 +241,11 @@ impl<'a> Attempts for AdminAttempts<'a> {
                 // A silent endpoint must not delay the retry at a node that is only waiting for an election.
                 self.dials.next(!(is_idle && any_node_responded)).await
             };
+            let stale_until = self.stale.as_ref().map(|stale| stale.until);
             let dialed = tokio::select! {
                 biased;
                 Some((address, answer)) = self.asked.next() => return self.record(address, answer),
+                () = sleep_until(stale_until.unwrap_or(deadline)), if stale_until.is_some() => return Err(self.error()),
                 () = sleep_until(deadline), if is_idle => {
                     self.dials.pending().for_each(|address| self.failures.record_silence(address));
                     None
@@ -231,6 +261,7 @@ impl<'a> Attempts for AdminAttempts<'a> {
                     self.hedge_at = Some(Instant::now() + hedge_delay(deadline, self.dials.remaining()));
                 }
                 Some((address, Err(why))) => return self.record(address, Err(AttemptError::Unreachable(why))),
+                None if self.stale.is_some() => return Err(self.error()),
                 None => {
                     self.hedge_at = None;
                     return match self.node_specific_error.take() {
@@ -249,8 +280,10 @@ impl<'a> Attempts for AdminAttempts<'a> {
 
 impl<'a> AdminAttempts<'a> {
     fn record(&mut self, address: &str, answer: Result<Answer<'a>, AttemptError>) -> Result<Step<Answer<'a>>, Error> {
+        let is_read = self.failures.failover.idempotency == Idempotency::ReadOnly;
         let failures = &mut self.failures;
         match answer {
+            Ok(answer) if is_read && answer.is_stale => self.keep_stale(address, Ok(answer)),
             Ok(answer) => return Ok(Step::Answered(answer)),
             Err(AttemptError::Unreachable(why)) => failures.record_unreachable(address, why),
             Err(AttemptError::ConnectionLost(status)) => failures.record_lost_connection(address, status)?,
@@ -261,10 +294,20 @@ impl<'a> AdminAttempts<'a> {
                     self.node_specific_error.get_or_insert(failures.refused(address, status));
                 }
                 Code::Unknown => failures.record_unknown(address, status)?,
-                _ => return Err(failures.refused(address, status)),
+                _ if is_read && is_stale(status.metadata()) => self.keep_stale(address, Err(refused(status, address))),
+                _ => {
+                    self.stale.iter_mut().for_each(|stale| stale.is_superseded = true);
+                    return Err(failures.refused(address, status));
+                }
             },
         }
         Ok(Step::Failed)
+    }
+
+    fn keep_stale(&mut self, address: &str, outcome: Result<Answer<'a>, Error>) {
+        self.failures.record(address, ErrorKind::NoLeader, "its answer may be stale".to_owned());
+        let until = Instant::now() + caps::ADMIN_STALE_TIMEOUT;
+        self.stale.get_or_insert(StaleRead { outcome, until, is_superseded: false });
     }
 }
 
@@ -284,6 +327,16 @@ enum AttemptError {
     Timeout,
     /// The node returned an error status.
     Status(Status),
+}
+
+impl AttemptError {
+    fn is_stale(&self) -> bool {
+        matches!(self, AttemptError::Status(status) if is_stale(status.metadata()))
+    }
+}
+
+fn is_stale(metadata: &MetadataMap) -> bool {
+    metadata.contains_key(trailers::STALE)
 }
 
 /// Returns whether tonic generated `status`, on the client or on the server, because the call's deadline expired.

@@ -1,6 +1,7 @@
 //! Keeps a series of admin calls on one cluster.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Pins calls to the cluster of the first node that responds. From then on, nodes of any other cluster reject the
@@ -26,8 +27,9 @@ pub struct ClusterPin(Arc<PinState>);
 struct PinState {
     id: OnceLock<String>,
     is_disabled: bool,
-    /// Endpoints whose latest attempt has not received a response.
+    /// Endpoints whose latest attempt has received no response, or a stale one.
     unresponsive: Mutex<BTreeSet<String>>,
+    has_stale_read: AtomicBool,
 }
 
 impl ClusterPin {
@@ -36,6 +38,16 @@ impl ClusterPin {
     #[doc(hidden)]
     pub fn disabled() -> ClusterPin {
         ClusterPin(Arc::new(PinState { is_disabled: true, ..PinState::default() }))
+    }
+
+    /// Returns whether a read through this pin may have lacked recent changes. That happens if none of the endpoints is
+    /// in contact with a majority of the cluster: policies, plans, tokens and the audit log can then still be read.
+    pub fn has_stale_read(&self) -> bool {
+        self.0.has_stale_read.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn record_stale_read(&self) {
+        self.0.has_stale_read.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn id(&self) -> Option<&str> {

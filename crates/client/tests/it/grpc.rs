@@ -94,6 +94,26 @@ impl v1::checks_server::Checks for Node {
     }
 }
 
+impl Node {
+    /// Answers a read as the entry of `roles` for this node says. The version is the node's ID.
+    async fn answer_as(&self, roles: &str) -> Result<Response<v1::PolicyGetResponse>, Status> {
+        let role = roles.split(',').nth(self.id as usize - 1).unwrap();
+        if role == "silent" {
+            return std::future::pending().await;
+        }
+        let policy = self.fake.policy_defs().iter().next().map(quorate_proto::convert::def_to_wire);
+        let mut answer = match role.ends_with("missing") {
+            true => Err(Status::not_found("no such policy")),
+            false => Ok(Response::new(v1::PolicyGetResponse { policy, version: self.id })),
+        };
+        if role.starts_with("stale") {
+            let metadata = answer.as_mut().map_or_else(Status::metadata_mut, Response::metadata_mut);
+            metadata.insert(quorate_proto::trailers::STALE, "true".parse().unwrap());
+        }
+        answer
+    }
+}
+
 /// An admin service with canned responses.
 #[tonic::async_trait]
 impl v1::admin_server::Admin for Node {
@@ -149,6 +169,7 @@ impl v1::admin_server::Admin for Node {
         match (name.as_str(), self.policy_gets.fetch_add(1, Ordering::Relaxed)) {
             ("leaderless", 0) => Err(Status::unavailable("no majority of the control group")),
             ("leaderless", _) => std::future::pending().await,
+            (roles, _) if roles.contains(',') => self.answer_as(roles).await,
             _ => Err(Status::not_found(format!("no policy {name:?}"))),
         }
     }
@@ -306,6 +327,25 @@ async fn deadline_during_a_retry_reports_the_earlier_failure() {
     assert_eq!((error.kind(), node.policy_gets.load(Ordering::Relaxed)), (ErrorKind::NoLeader, 2), "{error}");
     assert!(error.to_string().contains("no majority of the control group"), "{error}");
     assert!(error.to_string().contains("deadline of 4s"), "{error}");
+}
+
+#[tokio::test]
+async fn stale_answer_counts_only_if_no_node_is_current() {
+    let fake = Fake::new(2);
+    let ((first, _stop_first), (second, _stop_second)) = (serve(&fake, 1).await, serve(&fake, 2).await);
+    for (roles, expected) in [
+        ("stale,current", (Ok(2), false)),
+        ("stale missing,current", (Ok(2), false)),
+        ("stale,missing", (Err(ErrorKind::NotFound), false)),
+        ("stale,stale", (Ok(1), true)),
+        ("stale,silent", (Ok(1), true)),
+        ("stale missing,stale missing", (Err(ErrorKind::NotFound), true)),
+    ] {
+        let pin = ClusterPin::default();
+        let admin = Admin::new([&first, &second]).unwrap().deadline(Duration::from_secs(600)).within(&pin);
+        let version = admin.policies().get(roles).await.map(|(_, version)| version.0).map_err(|error| error.kind());
+        assert_eq!((version, pin.has_stale_read()), expected, "{roles}");
+    }
 }
 
 #[tokio::test]

@@ -3,14 +3,19 @@
 //! A node that was down or cut off does not know of recent changes, revocations among them. Each of those has an audit
 //! entry, so the node asks the control group's leader for the newest entry, and waits until it has applied that one.
 //! The leader answers only after a quorum has confirmed its leadership, as in Raft's ReadIndex.
+//!
+//! Invariant: a node that cannot catch up does not answer with authority. It labels a read as stale, and turns a refusal
+//! into `UNAVAILABLE`.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use quorate_proto::trailers;
 use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::time::{sleep, timeout};
-use tonic::Status;
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::{Response, Status};
 
 use super::Cluster;
 use crate::auth::Access;
@@ -21,23 +26,48 @@ const UNCONFIRMED: &str = "cannot confirm that the credentials are not revoked, 
 
 /// Returns the error that a node with a stale control state gives in place of `refusal`, which a newer state may lift.
 pub(crate) fn unconfirmed(refusal: &Status) -> Status {
-    Status::unavailable(format!(
+    let mut status = Status::unavailable(format!(
         "this node has no contact with a majority of the control group, or lags behind it, so it may lack recent \
          changes; nothing was changed: retry, or ask another node (by its own state: {})",
         refusal.message()
-    ))
+    ));
+    label_stale(status.metadata_mut());
+    status
+}
+
+/// Whether a node has caught up for a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Freshness {
+    Current,
+    Stale,
+}
+
+impl Freshness {
+    /// Labels the outcome of a stale read, so that the caller prefers another node's.
+    pub(crate) fn label<A>(self, mut outcome: Result<Response<A>, Status>) -> Result<Response<A>, Status> {
+        if self == Freshness::Stale {
+            label_stale(outcome.as_mut().map_or_else(Status::metadata_mut, Response::metadata_mut));
+        }
+        outcome
+    }
+}
+
+fn label_stale(metadata: &mut MetadataMap) {
+    metadata.insert(trailers::STALE, MetadataValue::from_static("true"));
 }
 
 /// Prepares a read: tries for up to `limit` to catch up, so that the caller reads what it wrote through another node.
-/// Fails only if that shows the caller to be revoked.
-pub(crate) async fn before_read(cluster: &dyn Cluster, access: &Access, limit: Duration) -> Result<(), Status> {
-    // A node that cannot catch up answers from the state that it has.
-    if access.is_authenticated() && cluster.is_starting() {
-        let _ = timeout(limit, catch_up(cluster)).await;
-    } else if !cluster.leadership().is_self {
-        let _ = timeout(limit, try_catch_up(cluster)).await;
-    }
-    access.ensure_still_valid()
+/// Fails only if that shows the caller to be revoked: reads must stay possible without a majority.
+pub(crate) async fn before_read(cluster: &dyn Cluster, access: &Access, limit: Duration) -> Result<Freshness, Status> {
+    let is_current = if access.is_authenticated() && cluster.is_starting() {
+        timeout(limit, catch_up(cluster)).await.is_ok()
+    } else if cluster.leadership().is_self && cluster.is_up_to_date() {
+        true
+    } else {
+        matches!(timeout(limit, try_catch_up(cluster)).await, Ok(Some(())))
+    };
+    access.ensure_still_valid()?;
+    Ok(if is_current { Freshness::Current } else { Freshness::Stale })
 }
 
 /// Prepares a change: fails unless the control group confirms within `limit` that the caller is not revoked.

@@ -54,10 +54,11 @@ impl<C: Cluster> certificates_server::Certificates for Admin<C> {
         &self,
         request: Request<v1::RevokedCertificatesRequest>,
     ) -> Result<Response<v1::RevokedCertificates>, Status> {
-        let state = self.current_state_with(&request, Feature::REVOCATIONS).await?;
+        let (state, freshness) = self.read_state(&request).await?;
+        super::ensure_allowed(&state, Feature::REVOCATIONS)?;
         let mut certificates: Vec<_> = state.revocations.iter().cloned().collect();
         certificates.sort_by_key(|record| record.id);
-        Ok(self.respond(v1::RevokedCertificates { certificates }))
+        freshness.label(Ok(self.respond(v1::RevokedCertificates { certificates })))
     }
 }
 

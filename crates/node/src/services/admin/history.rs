@@ -38,15 +38,17 @@ impl<C: Cluster> policy_history_server::PolicyHistory for Admin<C> {
         &self,
         request: Request<v1::PolicyHistoryRequest>,
     ) -> Result<Response<v1::PolicyHistoryResponse>, Status> {
-        let (state, scope) = (self.current_state(&request).await?, Access::of(request.extensions()).scope());
+        let (state, freshness) = self.read_state(&request).await?;
+        let scope = Access::of(request.extensions()).scope();
         let revisions = revisions(&state, &Capabilities::of(request.metadata()), &scope);
-        Ok(self.respond(v1::PolicyHistoryResponse { revisions }))
+        freshness.label(Ok(self.respond(v1::PolicyHistoryResponse { revisions })))
     }
 
     async fn get(&self, request: Request<v1::PolicyVersionRequest>) -> Result<Response<v1::PolicySet>, Status> {
-        let set = set_at(&*self.current_state(&request).await?, PolicyVersion(request.get_ref().version))?;
-        let set = Access::of(request.extensions()).scope().restrict(set);
-        Ok(self.respond(Capabilities::of(request.metadata()).adapt_set(set)))
+        let (state, freshness) = self.read_state(&request).await?;
+        let set = set_at(&state, PolicyVersion(request.get_ref().version));
+        let set = set.map(|set| Access::of(request.extensions()).scope().restrict(set));
+        freshness.label(set.map(|set| self.respond(Capabilities::of(request.metadata()).adapt_set(set))))
     }
 }
 

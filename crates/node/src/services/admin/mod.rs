@@ -43,6 +43,7 @@ use tonic::{Code, Request, Response, Status};
 
 use audit::PendingEntry;
 pub(crate) use audit::write_audit_log;
+use catch_up::Freshness;
 pub use cluster::Cluster;
 use security::Security;
 use status::StatusQueries;
@@ -114,13 +115,19 @@ impl<C: Cluster> Admin<C> {
         }
     }
 
-    /// Like [`state`](Self::state), after catching up with the leader, so that a caller reads its own writes.
-    async fn current_state<Q: Sync>(&self, request: &Request<Q>) -> Result<Arc<ControlState>, Status> {
+    /// Like [`state`](Self::state), after trying to catch up with the leader, so that a caller reads its own writes. The
+    /// outcome of a read must be [labeled](Freshness::label).
+    async fn read_state<Q: Sync>(&self, request: &Request<Q>) -> Result<(Arc<ControlState>, Freshness), Status> {
         self.state(request)?;
         // A silent leader must not use up the caller's deadline.
         let limit = handler_timeout(request.metadata(), 2 * caps::CATCH_UP_TIMEOUT) / 2;
-        catch_up::before_read(&*self.cluster, &Access::of(request.extensions()), limit).await?;
-        self.state(request)
+        let freshness = catch_up::before_read(&*self.cluster, &Access::of(request.extensions()), limit).await?;
+        Ok((self.state(request)?, freshness))
+    }
+
+    /// Like [`read_state`](Self::read_state), for a change, which the control group validates again.
+    async fn current_state<Q: Sync>(&self, request: &Request<Q>) -> Result<Arc<ControlState>, Status> {
+        Ok(self.read_state(request).await?.0)
     }
 
     /// Like [`state`](Self::state), for a change: also fails unless the control group confirms the caller's credentials.
@@ -159,12 +166,16 @@ impl<C: Cluster> Admin<C> {
     ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
         let access = Access::of(request.extensions());
         request.get_ref().policies.iter().try_for_each(|policy| access.permit_policy(&policy.name))?;
-        let state = self.confirmed_state(&request).await?;
+        let (mut state, mut freshness) = (self.confirmed_state(&request).await?, Freshness::Current);
+        // A dry run does not reach the control group, and only an authenticated caller has been confirmed by it.
+        if request.get_ref().dry_run && !access.is_authenticated() {
+            (state, freshness) = self.read_state(&request).await?;
+        }
         let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let caller = Capabilities::of(request.metadata());
         let entry = self.entry(&request, Action::PolicyApply, String::new(), message);
-        let done = change::apply(self, state, &caller, &access.scope(), request.into_inner(), entry, timeout).await?;
-        Ok(self.respond(done))
+        let done = change::apply(self, state, &caller, &access.scope(), request.into_inner(), entry, timeout).await;
+        freshness.label(done.map(|done| self.respond(done)))
     }
 
     /// Removes policies. `message` is the author's reason.
@@ -255,7 +266,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::PolicyListRequest>,
     ) -> Result<Response<v1::PolicyListResponse>, Status> {
-        let state = self.current_state(&request).await?;
+        let (state, freshness) = self.read_state(&request).await?;
         let access = Access::of(request.extensions());
         let policies = access.scope().restrict(defs_to_wire(state.policy_defs()));
         let policies = Capabilities::of(request.metadata()).adapt_set(policies);
@@ -264,7 +275,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         if request.into_inner().false_positives {
             (list.false_positives, list.unheard) = status::false_positives(&state, self.status_for(&access).await);
         }
-        Ok(self.respond(list))
+        freshness.label(Ok(self.respond(list)))
     }
 
     async fn policy_get(
@@ -273,15 +284,15 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
     ) -> Result<Response<v1::PolicyGetResponse>, Status> {
         Access::of(request.extensions()).permit_policy(&request.get_ref().name)?;
         let caller = Capabilities::of(request.metadata());
-        let (state, name) = (self.current_state(&request).await?, request.into_inner().name);
+        let (state, freshness) = self.read_state(&request).await?;
+        let name = request.into_inner().name;
         let Some(policy) = state.policy_defs().named(&name) else {
             let shown: String = name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
-            return Err(Status::not_found(format!(
-                "no policy is named {shown:?}; list the policies to see their names"
-            )));
+            let missing = format!("no policy is named {shown:?}; list the policies to see their names");
+            return freshness.label(Err(Status::not_found(missing)));
         };
         let policy = Some(caller.adapt(def_to_wire(policy)));
-        Ok(self.respond(v1::PolicyGetResponse { policy, version: state.policy_defs().version().0 }))
+        freshness.label(Ok(self.respond(v1::PolicyGetResponse { policy, version: state.policy_defs().version().0 })))
     }
 
     async fn policy_remove(
@@ -295,9 +306,9 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::PolicyLogRequest>,
     ) -> Result<Response<v1::PolicyLogResponse>, Status> {
-        let state = self.current_state(&request).await?;
+        let (state, freshness) = self.read_state(&request).await?;
         let records = history::records(&state, &Access::of(request.extensions()).scope());
-        Ok(self.respond(v1::PolicyLogResponse { records }))
+        freshness.label(Ok(self.respond(v1::PolicyLogResponse { records })))
     }
 
     async fn node_remove(

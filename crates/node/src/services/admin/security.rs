@@ -74,9 +74,10 @@ impl<C: Cluster> security_server::Security for Security<C> {
         &self,
         request: Request<v1::TokenListRequest>,
     ) -> Result<Response<v1::TokenListResponse>, Status> {
-        let state = self.admin.current_state_with(&request, Feature::TOKENS).await?;
+        let (state, freshness) = self.admin.read_state(&request).await?;
+        super::ensure_allowed(&state, Feature::TOKENS)?;
         let tokens = state.tokens.iter().map(|token| token.info.clone()).collect();
-        Ok(self.admin.respond(v1::TokenListResponse { tokens, now_us: self.admin.cluster.now().0 }))
+        freshness.label(Ok(self.admin.respond(v1::TokenListResponse { tokens, now_us: self.admin.cluster.now().0 })))
     }
 
     async fn token_revoke(
@@ -108,7 +109,8 @@ impl<C: Cluster> security_server::Security for Security<C> {
         &self,
         request: Request<v1::AuditListRequest>,
     ) -> Result<Response<v1::AuditListResponse>, Status> {
-        let state = self.admin.current_state_with(&request, Feature::AUDIT).await?;
+        let (state, freshness) = self.admin.read_state(&request).await?;
+        super::ensure_allowed(&state, Feature::AUDIT)?;
         let v1::AuditListRequest { limit, max_age_us, action, principal } = request.into_inner();
         let oldest =
             if max_age_us == 0 { i64::MIN } else { self.admin.cluster.now().0.saturating_sub_unsigned(max_age_us) };
@@ -119,7 +121,7 @@ impl<C: Cluster> security_server::Security for Security<C> {
                 && (principal.is_empty() || is_by(&entry.principal))
         });
         let entries = matching.take(if limit == 0 { usize::MAX } else { limit as usize }).cloned().collect();
-        Ok(self.admin.respond(v1::AuditListResponse { entries }))
+        freshness.label(Ok(self.admin.respond(v1::AuditListResponse { entries })))
     }
 }
 

@@ -251,6 +251,25 @@ async fn remove(cluster: &Arc<FakeCluster>, names: &[&str]) -> Result<v1::Policy
 }
 
 #[tokio::test(start_paused = true)]
+async fn read_is_labeled_stale_unless_the_leader_confirms_it() {
+    use quorate_proto::trailers::STALE;
+    for (leader, is_silent, is_stale) in
+        [(Some(ME), false, false), (Some(LEADER), false, false), (Some(LEADER), true, true), (None, false, true)]
+    {
+        let cluster = fake_cluster(leader);
+        cluster.silent.lock().unwrap().extend(is_silent.then_some(LEADER));
+        let admin = Admin::new(cluster);
+        let list = admin.policy_list(Request::new(v1::PolicyListRequest::default())).await.unwrap();
+        let missing = admin.policy_get(Request::new(v1::PolicyGetRequest { name: "a".into() })).await.unwrap_err();
+        let dry_run = v1::PolicyApplyRequest { dry_run: true, ..apply_request(vec![window("a", 1)]) };
+        let diff = admin.policy_apply(Request::new(dry_run)).await.unwrap();
+        assert_eq!(missing.code(), Code::NotFound);
+        let labels = [list.metadata(), missing.metadata(), diff.metadata()].map(|it| it.contains_key(STALE));
+        assert_eq!(labels, [is_stale; 3], "{leader:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn policies_are_applied_with_a_local_or_remote_control_leader() {
     for leader in [ME, LEADER] {
         let cluster = fake_cluster(Some(leader));

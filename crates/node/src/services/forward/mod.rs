@@ -41,6 +41,7 @@ pub(super) use self::remainder::{Remainders, SplitWatch};
 pub(super) use self::resend::{Attempt, Changed};
 pub(super) use self::route::Repeat;
 pub(super) use self::send::{Denials, Executed, Outgoing, RecordState, RetrySafety, UNCONFIRMED};
+use super::admin::catch_up::Freshness;
 use super::admin::{Cluster, audit, catch_up};
 use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
 use super::ingress::Ingress;
@@ -185,13 +186,13 @@ impl ServiceCall {
     }
 
     /// Replaces the call's control state by the newest, so that a caller reads its own changes of the policies.
-    pub(super) async fn catch_up(&mut self) -> Result<(), Status> {
+    pub(super) async fn catch_up(&mut self) -> Result<Freshness, Status> {
         let limit = caps::CATCH_UP_TIMEOUT.min(self.time_left() / 2);
-        catch_up::before_read(&*self.forwarder.cluster, &self.access, limit).await?;
+        let freshness = catch_up::before_read(&*self.forwarder.cluster, &self.access, limit).await?;
         if let Some(newest) = self.forwarder.cluster.state() {
             self.state = newest;
         }
-        Ok(())
+        Ok(freshness)
     }
 
     /// Fails unless the control group confirms that the caller of an audited change is not revoked. A client's calls are in

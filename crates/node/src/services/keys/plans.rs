@@ -11,6 +11,7 @@ use super::paging::Remaining;
 use super::{Keys, Reply};
 use crate::control::Feature;
 use crate::services::admin::Cluster;
+use crate::services::admin::catch_up::Freshness;
 use crate::services::forward::{Served, ServiceCall, ShardLeader, require_feature};
 
 #[tonic::async_trait]
@@ -37,7 +38,8 @@ impl<C: Cluster> plans_server::Plans for Keys<C> {
     }
 
     async fn list(&self, request: Request<v1::PlanListRequest>) -> Reply<v1::PlanListResponse> {
-        self.forwarder.handle(request, |call, _| call.list_plans()).await
+        let response = self.forwarder.handle(request, |call, _| call.list_plans()).await?;
+        response.get_ref().1.label(Ok(response.map(|(plans, _)| plans)))
     }
 
     async fn members(&self, request: Request<v1::PlanMembersRequest>) -> Reply<v1::PlanMembersResponse> {
@@ -86,13 +88,13 @@ impl ServiceCall {
         Ok(plans)
     }
 
-    async fn list_plans(mut self) -> Result<v1::PlanListResponse, Status> {
+    async fn list_plans(mut self) -> Result<(v1::PlanListResponse, Freshness), Status> {
         self.permit_plans(BTreeSet::new()).await?;
-        self.catch_up().await?;
+        let freshness = self.catch_up().await?;
         let mut plans = self.plans().await?;
         let is_covered = self.access.scope().plan_filter(self.state.policy_defs());
         plans.retain(|plan| is_covered(&plan.name));
-        Ok(v1::PlanListResponse { plans })
+        Ok((v1::PlanListResponse { plans }, freshness))
     }
 
     async fn list_members(mut self, request: v1::PlanMembersRequest) -> Result<v1::PlanMembersResponse, Status> {
