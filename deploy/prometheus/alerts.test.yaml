@@ -142,6 +142,45 @@ tests:
             exp_annotations: {summary: "token:shop was refused memory (handles)"}
       - {alertname: QuorateMemoryRefused, eval_time: 10m, exp_alerts: []}
 
+  - name: what callers get, and lost time or data
+    interval: 1m
+    input_series:
+      - {series: 'quorate_advice{job="quorate", instance="a", code="deadlines_missed_disk"}', values: 1x10}
+      - {series: 'quorate_advice{job="quorate", instance="b", code="deadlines_missed_disk"}', values: 1x10}
+      - {series: 'quorate_advice{job="quorate", instance="c", code="deadlines_missed_load"}', values: 1 stale}
+      - {series: 'quorate_advice{job="quorate", instance="a", code="credentials_refused"}', values: 1x10}
+      - {series: 'quorate_advice{job="quorate", instance="a", code="token_expiring"}', values: 1x10}
+      - {series: 'quorate_time_behind_seconds{job="quorate", instance="a"}', values: 7200x10}
+      - {series: 'quorate_time_behind_seconds{job="quorate-eu", instance="a"}', values: 3600x10}
+      - {series: 'quorate_diverged_files{job="quorate", instance="a"}', values: 1x10}
+      - {series: 'quorate_diverged_files{job="quorate", instance="b"}', values: 0x10}
+    alert_rule_test:
+      - alertname: QuorateDeadlinesMissed
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: quorate, cause: disk, severity: critical}
+            exp_annotations: {summary: "Checks miss their deadlines. Likely cause: disk"}
+      - alertname: QuorateCredentialsRefused
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: quorate, severity: critical}
+            exp_annotations: {summary: "A known caller is refused, because its credentials have expired or were revoked"}
+      - alertname: QuorateTokenExpires
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: quorate, severity: warning}
+            exp_annotations: {summary: A token expires soon}
+      - alertname: QuorateTimeBehind
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: quorate, severity: critical}
+            exp_annotations: {summary: The time of a shard is over an hour behind the clocks}
+      - alertname: QuorateEntriesLost
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {job: quorate, instance: a, severity: critical}
+            exp_annotations: {summary: Node a has saved committed data that the other nodes lost}
+
   - name: warnings, certificates and rejected files
     interval: 1m
     input_series:

@@ -93,6 +93,36 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} has a disk, clock or network problem"
+      - alert: QuorateDeadlinesMissed
+        expr: >
+          max by (job, cause) (label_replace(quorate_advice{code=~"deadlines_missed_.+"}, "cause", "$1", "code", ".+_(.+)"))
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Checks miss their deadlines. Likely cause: {{ $labels.cause }}"
+      - alert: QuorateCredentialsRefused
+        expr: max by (job) (quorate_advice{code="credentials_refused"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A known caller is refused, because its credentials have expired or were revoked"
+      - alert: QuorateTokenExpires
+        expr: max by (job) (quorate_advice{code="token_expiring"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A token expires soon"
+      - alert: QuorateTimeBehind
+        expr: max by (job) (quorate_time_behind_seconds) > 3600
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The time of a shard is over an hour behind the clocks"
+      - alert: QuorateEntriesLost
+        expr: quorate_diverged_files > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Node {{ $labels.instance }} has saved committed data that the other nodes lost"
       - alert: QuorateBackupOld
         # For a daily schedule.
         expr: time() - max by (job) (quorate_last_backup_timestamp_seconds > 0) > 26 * 3600

@@ -1,6 +1,8 @@
 //! `quorate cluster`: initializes a cluster, reports its status and health, transfers leadership, and raises the
 //! cluster version, the shard count or the shards' time.
 
+use std::time::SystemTime;
+
 use clap::{Args, Subcommand};
 use quorate_client::admin::NewCluster;
 use quorate_core::text::number::{parse_whole, whole_in};
@@ -77,6 +79,9 @@ pub struct HealthArgs {
     /// Also show the rates of calls and the numbers of keys that the memory sustains, and what it holds now
     #[arg(long)]
     capacity: bool,
+    /// Also require replicas, zones, TLS, a recent backup and fast enough disks, and count advice as problems
+    #[arg(long)]
+    production: bool,
 }
 
 /// Arguments of `cluster transfer-leader`.
@@ -148,15 +153,19 @@ async fn status(global: &Global) -> Outcome {
 }
 
 async fn health(global: &Global, args: HealthArgs) -> Outcome {
-    let status = connect::admin(global)?.status().await?;
-    let capacity = args.capacity.then(|| CapacityView::from(&status));
-    let status = StatusView::from(status);
+    let cluster = connect::admin(global)?.status().await?;
+    let capacity = args.capacity.then(|| CapacityView::from(&cluster));
+    let status = StatusView::from(cluster.clone());
     let (mut view, mut probe_failure) = (HealthView::from(&status), None);
     if args.probe && status.in_cluster {
         match connect::probe(global, &status).await {
             Ok(probes) => view = view.with_probes(&status, probes),
             Err(failure) => probe_failure = Some(failure),
         }
+    }
+    if args.production {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        view = view.for_production(&cluster, &status, now.as_micros() as i64);
     }
     let healthy = view.healthy;
     if let Some(failure) = &probe_failure {

@@ -8,6 +8,7 @@ mod groups;
 mod node_messages;
 mod nodes;
 mod problems;
+mod production;
 mod quorum;
 mod removal;
 mod reports;

@@ -18,6 +18,7 @@ pub(super) fn problems(status: &StatusView) -> Vec<Problem> {
         .chain(groups::under_replicated(status, &down))
         .chain(groups::unplaced_replicas(status))
         .chain(groups::lagging(status, &down))
+        .chain(groups::lost_time_or_data(status))
         .chain(shares::problems(status))
         .collect()
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
-use quorate_core::{Answer, CommandResult, Micros, PolicyId, PolicySet};
+use quorate_core::{Answer, CommandList, CommandResult, Micros, PolicyId, PolicySet, SessionId, ShardCommand};
 
 use super::deadlines::{DeadlineWindow, Misses, Outcome};
 use super::per_policy::PerPolicy;
@@ -60,8 +60,8 @@ pub(crate) struct DecisionTimer {
     latency: Arc<DecisionLatency>,
     arrived: Monotonic,
     in_force: Arc<PolicySet>,
-    /// The frame's number of commands and its timeout, if it has callers who wait.
-    callers: Option<(u64, Micros)>,
+    /// The frame's number of commands and their deadline, which a probe lacks. `None` if no caller depends on the frame.
+    callers: Option<(u64, Option<Duration>)>,
 }
 
 impl DecisionLatency {
@@ -95,23 +95,30 @@ impl DecisionLatency {
 }
 
 impl DecisionTimer {
-    /// Also records whether the frame's `commands` are answered within `timeout`.
-    pub(crate) fn with_deadline(self, commands: usize, timeout: Micros) -> DecisionTimer {
-        DecisionTimer { callers: Some((commands as u64, timeout)), ..self }
-    }
-
-    fn outcome(&self, now: Monotonic, is_shed: bool) -> Option<Outcome> {
-        let (commands, timeout) = self.callers?;
-        let deadline = Duration::from_micros(timeout.0.unsigned_abs());
-        Some(Outcome { commands, deadline, is_missed: is_shed || now.since(self.arrived) > timeout })
+    /// Also records whether a frame with these `commands` is answered within `timeout`.
+    pub(crate) fn with_deadline(self, commands: &CommandList, timeout: Micros) -> DecisionTimer {
+        use ShardCommand::{CloseSession, OpenNextSession, OpenSession};
+        if quorate_core::planted!(LateAnswerNotCounted) {
+            return self;
+        }
+        let callers = match &commands.commands[..] {
+            // Clients of all releases probe a shard by closing no session.
+            [(_, CloseSession(SessionId(0)))] => Some((1, None)),
+            [(_, CloseSession(_) | OpenNextSession | OpenSession)] => None,
+            all => Some((all.len() as u64, Some(Duration::from_micros(timeout.0.unsigned_abs())))),
+        };
+        DecisionTimer { callers, ..self }
     }
 
     /// Records a frame that has failed. It counts only if it was shed or is late: otherwise its callers can still be
     /// answered by a resend.
     pub(crate) fn fail(self, is_shed: bool) {
+        let Some((commands, deadline)) = self.callers else { return };
         let now = self.latency.clock.monotonic();
-        if let Some(outcome) = self.outcome(now, is_shed).filter(|outcome| outcome.is_missed) {
-            locked(&self.latency.counts).2.record(outcome, now);
+        let elapsed = Duration::from_micros(now.since(self.arrived).0.unsigned_abs());
+        if is_shed || deadline.is_none_or(|deadline| elapsed > deadline) {
+            let latency = (!is_shed).then_some(elapsed);
+            locked(&self.latency.counts).2.record(Outcome { commands, deadline, latency }, now);
         }
     }
 
@@ -121,8 +128,8 @@ impl DecisionTimer {
         let elapsed_us = now.since(self.arrived).0.unsigned_abs();
         let bucket = BOUNDS_US.partition_point(|bound| *bound < elapsed_us);
         let (total, by_policy, deadlines) = &mut *locked(&self.latency.counts);
-        if let Some(outcome) = self.outcome(now, false) {
-            deadlines.record(outcome, now);
+        if let Some((commands, deadline)) = self.callers {
+            deadlines.record(Outcome { commands, deadline, latency: Some(Duration::from_micros(elapsed_us)) }, now);
         }
         for result in answers {
             let Answer::Decision(decision) = &result.answer else { continue };

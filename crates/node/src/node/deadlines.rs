@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_proto::v1::{NodeProblem, Observations};
+use quorate_proto::v1::{LinkObservation, NodeProblem, Observations};
 
 use super::Node;
 use crate::caps;
@@ -29,6 +29,8 @@ enum Cause {
     Disk,
     Cpu,
     Network,
+    /// The network between the callers and this node, or the callers themselves.
+    Callers,
     Load,
 }
 
@@ -44,28 +46,39 @@ impl Delays {
         let all = || peers.iter().chain([&own]);
         let scheduling = of_majority(all().map(|node| node.timer_delay_us));
         Delays {
-            sync: of_majority(all().map(|node| node.sync_us)),
+            sync: of_majority(all().map(|node| node.usual_sync_us.unwrap_or(node.sync_us))),
             round_trip: of_majority(own.links.iter().map(|link| link.usual_us).chain([0])),
             scheduling: scheduling.max(Duration::from_micros(own.timer_delay_us)),
             load_percent,
         }
     }
 
-    /// Returns the largest part of a commit's latency. If no part explains a missed `deadline`, checks wait in queues.
-    fn cause(&self, deadline: Duration) -> Cause {
-        if self.load_percent >= caps::SATURATED_PERCENT && self.sync < deadline {
+    /// Returns the largest part of the callers' wait. If no part explains this node's latency, checks wait in its queues.
+    fn cause(&self, misses: Misses) -> Cause {
+        if quorate_core::planted!(CauseIgnoresDisks) && !self.sync.is_zero() {
+            return Delays { sync: Duration::ZERO, ..*self }.cause(misses);
+        }
+        // No other remedy would help. A node that waits for a CPU also measures long syncs, though.
+        if self.sync >= misses.deadline.max(self.scheduling) && misses.latency >= misses.deadline {
+            return Cause::Disk;
+        }
+        if self.load_percent >= caps::SATURATED_PERCENT {
             return Cause::Load;
         }
-        // A check waits for the commit before its own, and for several turns of the scheduler, as a probe does.
+        let is_long = |delay: Duration| delay >= misses.deadline / 2;
+        // A check waits for several turns of the scheduler, as a probe does, and for the commit before its own.
         let cpu = self.scheduling * caps::SCHEDULER_TURNS_PER_COMMIT;
+        if !is_long(misses.latency) {
+            return if is_long(cpu) { Cause::Cpu } else { Cause::Callers };
+        }
         let network = self.round_trip.saturating_sub(cpu);
         let parts = [(2 * self.sync, Cause::Disk), (2 * network, Cause::Network), (cpu, Cause::Cpu)];
         let largest = parts.into_iter().max_by_key(|(delay, _)| *delay);
-        largest.filter(|(delay, _)| *delay >= deadline / 2).map_or(Cause::Load, |(_, cause)| cause)
+        largest.filter(|(delay, _)| is_long(*delay)).map_or(Cause::Load, |(_, cause)| cause)
     }
 
     fn advice(&self, misses: Misses) -> NodeProblem {
-        let (code, cause, remedy) = match self.cause(misses.deadline) {
+        let (code, cause, remedy) = match self.cause(misses) {
             Cause::Disk => (
                 "deadlines_missed_disk",
                 format!("the disks take {} ms for a sync", self.sync.as_millis()),
@@ -81,23 +94,33 @@ impl Delays {
                 format!("its round trip to a majority often takes {} ms", self.round_trip.as_millis()),
                 "check the network between the nodes for delay and packet loss, or raise the deadline",
             ),
+            Cause::Callers => (
+                "deadlines_missed_network",
+                format!("the time is lost outside the cluster, which takes {} ms", misses.latency.as_millis()),
+                "check the network between the callers and this node, and the callers' own CPU, or raise the deadline",
+            ),
             Cause::Load => (
                 "deadlines_missed_load",
                 "more checks arrive than it can decide in that time".to_owned(),
                 "find the busiest keys with `quorate top`, add nodes or CPUs, or raise the deadline",
             ),
         };
-        let Misses { percent, seconds, deadline } = misses;
-        let summary = format!(
-            "{percent}% of its checks in the last {seconds} s got no answer within their deadline of about {} ms, \
-             probably because {cause}",
-            deadline.as_micros().div_ceil(1_000)
-        );
+        let ms = misses.deadline.as_micros().div_ceil(1_000);
+        let summary = format!("its callers keep missing their deadline of about {ms} ms, probably because {cause}");
         NodeProblem::new(code, summary, remedy)
     }
 }
 
 impl Node {
+    /// Returns the shortest round trip within which this node reaches a majority.
+    pub(super) fn round_trip_to_majority(&self) -> Duration {
+        let Some(member) = self.member() else { return Duration::ZERO };
+        let fitness = member.fitness();
+        // A broken link is long, not short.
+        let length = |link: &LinkObservation| if link.best_us == 0 { link.usual_us } else { link.best_us };
+        of_majority(fitness.observations().links.iter().map(length).chain([0]))
+    }
+
     /// Returns advice while this node keeps missing its callers' deadlines, and logs when that starts and ends. The
     /// control group's leader asks for the status regularly.
     pub(super) fn advice_on_deadlines(&self) -> Option<NodeProblem> {
@@ -118,8 +141,6 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
-    use quorate_proto::v1::LinkObservation;
-
     use super::*;
 
     /// Returns the advice of the first of three nodes, given each one's sync and timer delay, and its two round trips.
@@ -131,8 +152,17 @@ mod tests {
             links: links.to_vec(),
             ..Observations::default()
         });
-        let misses = Misses { percent: 100, seconds: 12, deadline: Duration::from_micros(49_700) };
+        let misses = Misses { deadline: Duration::from_micros(49_700), latency: Duration::from_millis(90) };
         Delays::of(&own, &[&second, &third], load_percent).advice(misses)
+    }
+
+    #[test]
+    fn node_that_answers_promptly_blames_its_scheduler_or_the_way_to_its_callers() {
+        let cause = |scheduling_ms| {
+            let delays = Delays { scheduling: Duration::from_millis(scheduling_ms), ..Delays::default() };
+            delays.cause(Misses { deadline: Duration::from_millis(50), latency: Duration::from_millis(3) })
+        };
+        assert_eq!([cause(1), cause(270)], [Cause::Callers, Cause::Cpu]);
     }
 
     #[test]
@@ -141,6 +171,8 @@ mod tests {
             (advice([60, 60, 60], [1; 3], [1, 1], 5), "disk"),
             (advice([1, 60, 60], [1; 3], [1, 1], 5), "disk"),
             (advice([60, 60, 60], [1; 3], [1, 1], 100), "disk"),
+            (advice([60, 60, 60], [42; 3], [90, 90], 5), "disk"),
+            (advice([60, 60, 60], [90; 3], [90, 90], 5), "cpu"),
             (advice([1, 1, 900], [1; 3], [80, 80], 5), "network"),
             (advice([2, 2, 2], [40, 1, 1], [90, 90], 5), "cpu"),
             (advice([2, 2, 2], [1, 40, 40], [90, 90], 5), "cpu"),
@@ -151,8 +183,7 @@ mod tests {
         }
         assert_eq!(
             advice([60; 3], [1; 3], [1, 1], 5).summary,
-            "100% of its checks in the last 12 s got no answer within their deadline of about 50 ms, probably because \
-             the disks take 60 ms for a sync"
+            "its callers keep missing their deadline of about 50 ms, probably because the disks take 60 ms for a sync"
         );
     }
 }

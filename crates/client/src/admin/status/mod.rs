@@ -49,6 +49,8 @@ pub struct ClusterStatus {
     pub control: Option<ShardStatus>,
     /// The cluster version, which [`Admin::cluster_upgrade`] raises. 0 if the responding node has no cluster state.
     pub cluster_version: u32,
+    /// The time at which the last backup was confirmed, if there has been one.
+    pub last_backup: Option<Stamp>,
 }
 
 /// A node's status.
@@ -114,6 +116,10 @@ pub struct NodeStatus {
     pub memory_pressure: Vec<MemoryPressure>,
     /// The number of entries that `memory_pressure` omits.
     pub memory_pressure_unlisted: u32,
+    /// The time that a sync of the node's log takes, apart from single stalls, if the node reports it.
+    pub sync_latency: Option<Duration>,
+    /// The usual deadline of the checks that the node has recently decided, if there were any and it reports them.
+    pub usual_deadline: Option<Duration>,
 }
 
 /// A node's membership state in its cluster.
@@ -314,6 +320,7 @@ impl ClusterStatus {
         let version = ShardVersion::for_cluster(cluster_version);
         ClusterStatus {
             cluster_version,
+            last_backup: status.nodes.iter().map(|node| node.last_backup_us).max().filter(|us| *us > 0).map(Stamp),
             cluster_id: status.cluster_id.to_vec(),
             name: status.name,
             epoch: Epoch(status.epoch),
@@ -367,6 +374,8 @@ impl NodeStatus {
             old_clients: status.old_clients,
             security: status.security.and_then(SecurityStatus::from_proto),
             memory_pressure: status.memory_pressure.into_iter().filter_map(MemoryPressure::from_proto).collect(),
+            sync_latency: (status.sync_us > 0).then(|| Duration::from_micros(status.sync_us)),
+            usual_deadline: (status.deadline_us > 0).then(|| Duration::from_micros(status.deadline_us)),
             memory_pressure_unlisted: status.memory_pressure_unlisted,
             unreachable_cause: UnreachableCause::from_code(&status.problem_code),
             warning_details: status.warning_details.into_iter().map(NodeProblem::from_proto).collect(),
