@@ -83,7 +83,8 @@ fn checks_of(ops: &[Op], client: usize, window: &Range<i64>) -> Result<Vec<usize
     Ok(checks)
 }
 
-fn is_decided(op: &Op) -> bool {
+/// Returns whether the cluster has decided the whole check.
+pub fn is_decided(op: &Op) -> bool {
     matches!(&op.outcome, Outcome::Decided(verdict) if !verdict.is_partial)
 }
 

@@ -176,6 +176,8 @@ pub enum Fault {
     LockedOutByStall,
     ExcusedByOutage,
     ExcusedByRefundById,
+    CommandAccepted,
+    CommandRefused,
 }
 
 impl Fault {

@@ -13,7 +13,7 @@ use tokio::runtime::{self, Handle, Runtime};
 use super::layout::MachineId;
 
 /// The names under which the invariant checkers report violations.
-pub const CHECKER_NAMES: [&str; 26] = [
+pub const CHECKER_NAMES: [&str; 28] = [
     "alone",
     "durable",
     "never over",
@@ -39,6 +39,8 @@ pub const CHECKER_NAMES: [&str; 26] = [
     "totals add up",
     "credits add up",
     "stays up",
+    "safe commands",
+    "names the cause",
     "billed equals served",
 ];
 

@@ -116,7 +116,7 @@ impl Plan {
         } else if theme == Theme::SplitRaces {
             // A move needs a node that lacks the shard.
             nodes = 4;
-        } else if matches!(theme, Theme::Sick | Theme::Distant) {
+        } else if matches!(theme, Theme::Sick | Theme::Distant | Theme::Commands | Theme::Slow) {
             nodes = if nodes <= 3 { 3 } else { 5 };
         } else if matches!(theme, Theme::Credits | Theme::Service) {
             nodes = if nodes <= 5 { 3 } else { 4 };
@@ -148,6 +148,8 @@ impl Plan {
             Theme::SplitRaces => 2_000_000,
             Theme::FullSplits => 8_000_000,
             Theme::Sick | Theme::Distant => random.random_range(10_000_000..15_000_000),
+            Theme::Commands => 8_000_000,
+            Theme::Slow => 30_000_000,
             // The day and the minute end 14 s into the run.
             Theme::Credits => 12_000_000,
             // The random faults must not add up to an outage that outlasts a give-up.
@@ -184,7 +186,7 @@ impl Plan {
             nodes,
             tick: TICK,
             network: NetworkProfile::HEALTHY,
-            sickness: (theme == Theme::Sick).then(|| Sickness::of(options.seed)),
+            sickness: matches!(theme, Theme::Sick | Theme::Commands).then(|| Sickness::of(options.seed)),
             replicas: if replicas as usize <= nodes { replicas } else { 0 },
             theme,
             rejoins: theme == Theme::Forming && !options.seed.is_multiple_of(7),
@@ -247,12 +249,22 @@ impl Plan {
 
     /// Returns whether the run judges the latency of checks, and so has no random faults.
     pub fn is_timed(&self) -> bool {
-        self.workload == Workload::Timed
+        matches!(self.workload, Workload::Timed | Workload::DefaultDeadline)
     }
 
     /// Returns whether all nodes are far from each other.
     pub fn is_distant(&self) -> bool {
         self.theme == Theme::Distant
+    }
+
+    /// Returns whether an operator's command meets the lasting fault. A drained node then stays down.
+    pub fn tries_command(&self) -> bool {
+        self.theme == Theme::Commands
+    }
+
+    /// Returns whether most nodes become too slow for the clients' deadline.
+    pub fn slows_cluster(&self) -> bool {
+        self.theme == Theme::Slow
     }
 
     /// Returns whether the nodes have `initial_members`, so that no operator initializes the cluster.

@@ -62,12 +62,16 @@ impl Application {
         self.time_origin.0 + self.time_origin.1.elapsed().as_micros() as i64
     }
 
+    pub(super) fn client_deadline(&self) -> Duration {
+        Duration::from_millis(if self.workload == Workload::DefaultDeadline { 50 } else { 1_000 })
+    }
+
     /// Connects a new client. Some node must be reachable within a minute under any faults, so a failure is recorded as
     /// a failed final call, which the liveness checker reports.
     pub async fn connect(&self, seed: u64) -> Option<Client> {
         let endpoints = (0..self.nodes).map(address as fn(MachineId) -> String);
         // Calls have deadlines both below and above this default. An open circuit breaker rejects those below it.
-        let builder = Client::builder().endpoints(endpoints).deadline(Duration::from_secs(1));
+        let builder = Client::builder().endpoints(endpoints).deadline(self.client_deadline());
         let builder = builder.connect_timeout(Duration::from_secs(60));
         // Disable the denial cache so that repeated checks reach the nodes, as they would from many separate clients.
         let builder = if self.floods || self.workload != Workload::Mixed {

@@ -59,7 +59,7 @@ impl Application {
             Workload::Flood if self.index == 0 => return self.fill_shard(client, random).await,
             Workload::Flood => return self.use_few_keys(client, charges, random).await,
             Workload::Steady => return self.check_busy_quota(client, random).await,
-            Workload::Timed => return self.check_tag(client, random).await,
+            Workload::Timed | Workload::DefaultDeadline => return self.check_tag(client, random).await,
         }
         let deadline = Duration::from_millis(random.random_range(300..4_000));
         let first = Self::random_limit(random);
@@ -274,7 +274,7 @@ impl Application {
     async fn check_tag(&self, client: &Client, random: &mut SmallRng) {
         let route = Self::random_limit(random).key;
         let tag = self.tag(random, &route);
-        self.check(client, &Mutex::default(), Vec::new(), Some(tag), (Duration::from_secs(1), Duration::MAX)).await;
+        self.check(client, &Mutex::default(), Vec::new(), Some(tag), (self.client_deadline(), Duration::MAX)).await;
     }
 
     async fn peek_at_hot_key(&self, client: &Client, random: &mut SmallRng) {

@@ -21,6 +21,8 @@ pub enum Workload {
     Steady,
     /// Checks on one shard each, with a deadline of 1 s, whose latency is judged.
     Timed,
+    /// Like `Timed`, with the clients' default deadline of 50 ms.
+    DefaultDeadline,
 }
 
 /// The options that a run's policies get once the cluster version allows them.

@@ -29,7 +29,7 @@ const DISTANCE_US: i64 = 75_000;
 /// The interval between two requests for the cluster's status, in microseconds.
 const STATUS_INTERVAL_US: i64 = 1_000_000;
 /// The time in which a check or a request for the status ends, in microseconds.
-const ANSWER_TIMEOUT_US: i64 = 1_200_000;
+pub(super) const ANSWER_TIMEOUT_US: i64 = 1_200_000;
 
 impl World {
     /// Puts each node in a region of its own for the whole run, and the clients beside the first.
@@ -66,7 +66,12 @@ impl World {
         let window = judged_from..judged_from + self.plan.fault_duration;
         let end = window.end + ANSWER_TIMEOUT_US;
         let is_injected = self.plan.nodes >= 3 && self.begin_strike(1);
-        let affected = if is_injected { self.inject(sickness, end - self.now) } else { Vec::new() };
+        let affected = match is_injected.then(|| self.inject(sickness, end - self.now)) {
+            Some([sick, other_end]) if sickness.symptom == Symptom::NodeLink => vec![sick, other_end],
+            // The status covers only the nodes and the links between them.
+            Some([sick, _]) if sickness.symptom != Symptom::ClientLink => vec![sick],
+            _ => Vec::new(),
+        };
         self.run_for(stays_up::GRACE_US);
         while self.now < window.end {
             if !affected.is_empty() && !self.shared.trace.has_violation() {
@@ -80,8 +85,8 @@ impl World {
         self.judge(stays_up::served_promptly(&self.history.ops(), self.client_count(), &window));
     }
 
-    /// Schedules the fault, and returns the machines of which the status must name one.
-    fn inject(&mut self, sickness: Sickness, duration: i64) -> Vec<MachineId> {
+    /// Schedules the fault. Returns the sick machine, and the one to which a broken link leads.
+    pub(super) fn inject(&mut self, sickness: Sickness, duration: i64) -> [MachineId; 2] {
         let shards = self.control_state().map(|state| state.shards.clone()).unwrap_or_default();
         let leaders: Vec<MachineId> = shards.iter().filter_map(|shard| self.leading_machine(shard.id.into())).collect();
         let control = self.leading_machine(GroupId::CONTROL);
@@ -103,12 +108,7 @@ impl World {
         for (after, action) in sickness.actions(sick, &others, duration) {
             self.schedule(after, action);
         }
-        match sickness.symptom {
-            Symptom::NodeLink => vec![sick, others[0]],
-            // The status covers only the nodes and the links between them.
-            Symptom::ClientLink => Vec::new(),
-            _ => vec![sick],
-        }
+        [sick, others[0]]
     }
 
     /// Returns the machine of the latest known leader of `group`.
@@ -141,7 +141,7 @@ impl World {
         });
     }
 
-    fn judge(&self, found: CheckResult) {
+    pub(super) fn judge(&self, found: CheckResult) {
         if let Err(problem) = found {
             self.violation("stays up", &problem);
         }

@@ -12,6 +12,7 @@
 
 mod bootstrap;
 mod clients;
+mod commands;
 mod forming;
 mod idempotent;
 mod lasting;
@@ -25,6 +26,7 @@ mod recovery;
 mod restore;
 mod result;
 mod service;
+mod slow;
 mod split_races;
 mod splits;
 mod supervisor;
@@ -236,7 +238,9 @@ impl World {
             self.outlast_refunds();
         }
         match self.plan.sickness {
+            Some(sickness) if self.plan.tries_command() => self.run_command(sickness),
             Some(sickness) => self.run_sick(sickness),
+            None if self.plan.slows_cluster() => self.run_slow(),
             None if self.plan.is_distant() => self.run_distant(),
             None => self.run_strikes(),
         }

@@ -58,6 +58,7 @@ pub(super) enum OperatorTask {
 }
 
 /// An admin request that the operator sends to a node.
+#[derive(Clone, Copy, Debug)]
 pub(super) enum Request {
     Remove(v1::NodeRemoveRequest),
     Drain(v1::NodeDrainRequest),
@@ -67,7 +68,7 @@ pub(super) enum Request {
     Split(v1::ShardSplitRequest),
 }
 
-async fn call_admin(node: Arc<Node>, request: Request) -> Result<(), Status> {
+pub(super) async fn call_admin(node: Arc<Node>, request: Request) -> Result<(), Status> {
     let admin = Admin::new(node);
     match request {
         Request::Remove(request) => admin.node_remove(tonic::Request::new(request)).await.map(drop),

@@ -31,8 +31,10 @@ impl World {
             Some(Exit::Drained) => {
                 self.shared.coverage.count(Fault::Drained);
                 self.machines[machine_id].stop(false);
-                let down = self.random.random_range(50_000..1_500_000);
-                self.schedule(down, Action::Start(machine_id));
+                if !self.plan.tries_command() {
+                    let down = self.random.random_range(50_000..1_500_000);
+                    self.schedule(down, Action::Start(machine_id));
+                }
             }
             Some(Exit::Failed(why)) => self.handle_failure(machine_id, &why),
         }

@@ -118,6 +118,7 @@ theme_tests! {
     absence: Absence,
     billing: Billing,
     clocks: Clocks,
+    commands: Commands,
     crash_loop: CrashLoop,
     crowds: Crowds,
     distant: Distant,
@@ -133,6 +134,7 @@ theme_tests! {
     policies: Policies,
     rot: Rot,
     sick: Sick,
+    slow: Slow,
     splits: Splits,
     usurpers: Usurpers,
 }

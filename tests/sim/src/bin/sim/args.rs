@@ -43,7 +43,7 @@ pub(crate) struct Args {
     /// Initial number of nodes [default: random]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=7))]
     nodes: Option<u8>,
-    /// Number of clients [default: 5, or 2 in the themes sick, distant, credits and service]
+    /// Number of clients [default: 5, or 2 in the themes sick, distant, commands, slow, credits and service]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=CLIENT_COUNT as i64))]
     clients: Option<u8>,
     /// Duration of the fault phase, in simulated milliseconds [default: random]

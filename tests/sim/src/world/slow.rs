@@ -1,0 +1,91 @@
+//! Runs the theme `slow`, in which so many nodes have one fault that no choice of leaders helps.
+//!
+//! Checker `names the cause`: once most checks have failed for 30 s, a node's status names the injected cause, and none
+//! names another. No status has such advice before the fault, or 35 s after it.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use quorate_node::services::Cluster;
+
+use super::World;
+use crate::check::stays_up;
+use crate::environment::net::Impairment;
+use crate::schedule::action::Action;
+use crate::schedule::scenarios::both_directions;
+
+/// The time after the fault in which the advice must end, in microseconds.
+const RECOVERY_US: i64 = 35_000_000;
+const PREFIX: &str = "deadlines_missed_";
+
+impl World {
+    /// Injects the seed's fault as strike 1.
+    pub(super) fn run_slow(&mut self) {
+        self.run_for(2_000_000);
+        self.expect_causes(&[], "before the fault");
+        if !self.begin_strike(1) {
+            return;
+        }
+        let window = self.now..self.now + self.plan.fault_duration;
+        let cause = self.slow_down(self.plan.fault_duration);
+        self.run_for(self.plan.fault_duration);
+        if self.most_failed(&window) {
+            self.expect_causes(&[cause], "after most checks have failed");
+        } else {
+            self.violation("names the cause", "most checks were decided, so the fault tests nothing");
+        }
+        if !self.run_until(RECOVERY_US, |world| world.causes().is_empty()) {
+            self.expect_causes(&[], "long after the fault");
+        }
+    }
+
+    /// Schedules a fault of all nodes, or of a majority, and returns the cause that health must name.
+    fn slow_down(&mut self, duration: i64) -> &'static str {
+        let (all, seed) = (self.node_machines(), self.options.seed);
+        // The spared node is in every shard's minority.
+        let sick = &all[usize::from(seed / 3 % 2 == 1)..];
+        let mut actions = Vec::new();
+        let cause = match seed % 3 {
+            0 => {
+                actions.extend(sick.iter().map(|it| (0, Action::DelayDisk(*it, Duration::from_millis(60)))));
+                actions.extend(sick.iter().map(|it| (duration, Action::HealDisk(*it))));
+                "disk"
+            }
+            1 => {
+                let pauses = |it| (0..duration).step_by(300_000).map(move |at| (at, Action::Pause(it, 270_000)));
+                actions.extend(sick.iter().copied().flat_map(pauses));
+                "cpu"
+            }
+            _ => {
+                let links = Vec::from_iter(all.iter().flat_map(|one| both_directions(*one, 0..*one)));
+                actions.push((0, Action::Impair(links.clone(), Some(Impairment::Delay(40_000)))));
+                actions.push((duration, Action::Impair(links, None)));
+                "network"
+            }
+        };
+        self.shared.trace.line(format_args!("the machines {sick:?} become slow: {cause}"));
+        actions.into_iter().for_each(|(after, action)| self.schedule(after, action));
+        cause
+    }
+
+    fn most_failed(&self, window: &Range<i64>) -> bool {
+        let ops = self.history.ops();
+        let ended = Vec::from_iter(ops.iter().filter(|op| window.contains(&op.started_at) && op.ended_at.is_some()));
+        ended.iter().filter(|op| stays_up::is_decided(op)).count() * 2 < ended.len()
+    }
+
+    /// Returns the causes of missed deadlines that the nodes name.
+    fn causes(&self) -> BTreeSet<String> {
+        let nodes = self.node_machines().into_iter().filter_map(|machine| self.shared.nodes.get(machine));
+        let advice = nodes.flat_map(|node| Cluster::status(&*node).advice_details);
+        advice.filter_map(|advice| advice.code.strip_prefix(PREFIX).map(str::to_owned)).collect()
+    }
+
+    fn expect_causes(&self, expected: &[&str], when: &str) {
+        let causes = self.causes();
+        if !causes.iter().eq(expected) {
+            self.violation("names the cause", &format!("{when}, health names {causes:?} instead of {expected:?}"));
+        }
+    }
+}
