@@ -247,10 +247,13 @@ fn removal_outcome(status: &StatusView, node: &NodeView, outcome: WaitOutcome) -
 /// Describes the consequences of a forced drain, for the confirmation prompt.
 fn drain_plan(status: &StatusView, node: &NodeView) -> String {
     let needed = groups_needing(status, node.id);
-    let consequence = if needed.is_empty() {
-        "all of its shards keep their quorum".into()
-    } else {
+    let mut others = status.nodes.iter().filter(|other| other.id != node.id);
+    let consequence = if !needed.is_empty() {
         format!("{} will be unavailable until quorum is restored", group_names(&needed))
+    } else if let Some((other, warning)) = others.find_map(|other| Some((other.id, first_warning(other)?))) {
+        format!("enough replicas are left, but checks may fail because n{other} has a warning ({warning})")
+    } else {
+        "all of its shards keep their quorum".into()
     };
     format!("{} will stop; {consequence}", node.name())
 }
@@ -320,6 +323,11 @@ mod tests {
         assert_eq!(
             drain_plan(&five, &five.nodes[2]),
             "n3 (127.0.0.1:7602) will stop; all of its shards keep their quorum"
+        );
+        assert_eq!(
+            drain_plan(&with_warning, &with_warning.nodes[2]),
+            "n3 (127.0.0.1:7602) will stop; enough replicas are left, but checks may fail because n5 has a warning \
+             (its disk is slow)"
         );
         kill(&mut three, 1);
         let two = view(three);

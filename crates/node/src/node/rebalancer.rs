@@ -21,6 +21,7 @@ use super::resizer::{self, Resizer};
 use super::splits::Growth;
 use crate::caps;
 use crate::control::command::node_from_wire;
+use crate::control::majority::{Harm, Majority};
 use crate::control::placement::load::{Leaders, LoadHistory};
 use crate::control::placement::{self, CrashBackoff, Step};
 use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, Feature};
@@ -38,6 +39,8 @@ enum StepError {
     Rejected(#[from] ControlRefusal),
     #[error(transparent)]
     Leader(#[from] LeaderCallError),
+    #[error("the shard {0}")]
+    Unsafe(Harm),
 }
 
 /// Runs rebalancing rounds until the node is dropped.
@@ -100,7 +103,7 @@ pub(super) async fn run(node: Weak<Node>) {
             let mut transfer_failed = false;
             for step in &steps {
                 tracing::debug!(?step, "executing a rebalancing step");
-                let result = execute(&node, step).await;
+                let result = execute(&node, step, &status).await;
                 // A failed leadership transfer stalls its shard, so do not retry it quickly. A transfer is always the
                 // last step, so no later step overwrites this delay.
                 transfer_failed = result.is_err() && matches!(step, Step::HandOver { .. });
@@ -173,10 +176,16 @@ async fn broadcast_client_count(node: Arc<Node>, all: u64, groups: Vec<v1::Clien
     join_all(others.map(|other| node.call(*other, Kind::Clients, body.clone(), caps::STATUS_TIMEOUT))).await;
 }
 
-async fn execute(node: &Arc<Node>, step: &Step) -> Result<(), StepError> {
+async fn execute(node: &Arc<Node>, step: &Step, status: &v1::ClusterStatusResponse) -> Result<(), StepError> {
     match step {
         Step::Agree(command) => commit(node, command.clone()).await,
         Step::GoOver { shard, leader, replicas } => {
+            let harm =
+                Majority::of(status, (*shard).into()).and_then(|group| group.ensure_can_change_to(replicas).err());
+            // A distant node may stay slow forever, and a move that waits holds up the others.
+            if let Some(harm @ (Harm::TooFew | Harm::BrokenLink(..))) = harm {
+                return Err(StepError::Unsafe(harm));
+            }
             let mut is_complete = change_membership(&**node, *shard, *leader, replicas).await?;
             if quorate_core::planted!(MoveCompletedEarly) {
                 is_complete = true;

@@ -257,7 +257,7 @@ impl Plan {
         self.theme == Theme::Distant
     }
 
-    /// Returns whether an operator's command meets the lasting fault. A drained node then stays down.
+    /// Returns whether an operator's command meets the lasting fault.
     pub fn tries_command(&self) -> bool {
         self.theme == Theme::Commands
     }

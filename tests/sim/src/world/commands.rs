@@ -96,6 +96,7 @@ impl World {
         // Like the CLI, prefer a node that the command does not take away.
         let healthy = members.iter().filter(|(_, node)| *node != sick);
         let via = healthy.min_by_key(|(_, node)| (*node == target, *node == other_end)).expect("three nodes").0;
+        self.keeps_drained_down = true;
         let answer = self.send_and_wait(via, request);
         self.judge_answer(request, truth.expects(request, &state), answer.as_ref());
         let is_leaving = matches!((request, &answer), (Request::Remove(_), Some(Ok(()))));
@@ -104,6 +105,8 @@ impl World {
         // This includes the tick in which the fault ends.
         self.run_for(end - self.now + self.plan.tick.as_micros() as i64);
         self.shared.observer.observations().hung_disk = None;
+        // A node whose disk has hung finishes its shutdown only now.
+        self.keeps_drained_down = false;
         self.judge(stays_up::served_promptly(&self.history.ops(), self.client_count(), &window));
         if self.task.is_some() && members.len() <= state.replicas as usize {
             // No node can take the replicas, so the removal has only waited.

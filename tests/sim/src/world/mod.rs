@@ -112,6 +112,8 @@ pub struct World {
     elections: u32,
     /// The operator's current task, and the time of its last request for that task.
     task: Option<OperatorTask>,
+    /// Whether no service manager restarts a node that has been drained.
+    keeps_drained_down: bool,
     last_request_at: i64,
     /// The release that the operator installs on added and restarted machines, as the cluster version that it supports.
     release: u32,
@@ -186,6 +188,7 @@ impl World {
             injected: Vec::new(),
             elections: 0,
             task: None,
+            keeps_drained_down: false,
             last_request_at: 0,
             release,
             last_upgrade_at: 0,

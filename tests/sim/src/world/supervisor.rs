@@ -31,7 +31,7 @@ impl World {
             Some(Exit::Drained) => {
                 self.shared.coverage.count(Fault::Drained);
                 self.machines[machine_id].stop(false);
-                if !self.plan.tries_command() {
+                if !self.keeps_drained_down {
                     let down = self.random.random_range(50_000..1_500_000);
                     self.schedule(down, Action::Start(machine_id));
                 }
