@@ -59,7 +59,7 @@ impl Delays {
             return Delays { sync: Duration::ZERO, ..*self }.cause(misses);
         }
         // No other remedy would help. A node that waits for a CPU also measures long syncs, though.
-        if self.sync >= misses.deadline.max(self.scheduling) && misses.latency >= misses.deadline {
+        if self.sync.min(misses.latency) >= misses.deadline && self.scheduling < misses.deadline {
             return Cause::Disk;
         }
         if self.load_percent >= caps::SATURATED_PERCENT {
@@ -173,6 +173,7 @@ mod tests {
             (advice([60, 60, 60], [1; 3], [1, 1], 100), "disk"),
             (advice([60, 60, 60], [42; 3], [90, 90], 5), "disk"),
             (advice([60, 60, 60], [90; 3], [90, 90], 5), "cpu"),
+            (advice([280; 3], [250; 3], [270, 270], 5), "cpu"),
             (advice([1, 1, 900], [1; 3], [80, 80], 5), "network"),
             (advice([2, 2, 2], [40, 1, 1], [90, 90], 5), "cpu"),
             (advice([2, 2, 2], [1, 40, 40], [90, 90], 5), "cpu"),

@@ -5,8 +5,6 @@
 
 use std::process::Command;
 
-use quorate_client::admin::Admin;
-use quorate_core::Term;
 use quorate_tests::faults::faulty_node::Fault;
 use quorate_tests::harness::health::{agree, wait_for_leaders};
 use quorate_tests::harness::operator::{apply, yearly};
@@ -121,11 +119,11 @@ async fn replica_resets_if_the_majority_lost_committed_entries() {
     agree(&admin).await;
 }
 
-/// Waits until the first shard has a leader, and returns its term.
-async fn term_of_leader(admin: &Admin) -> Term {
-    until("the shard has a leader", || async {
-        let status = admin.status().await.ok()?;
-        status.shards.first().filter(|shard| shard.leader.is_some()).map(|shard| shard.term)
+/// Waits until the shard answers a peek, and returns the answer. A status may still name the leader from before a restart.
+async fn peek(cluster: &Cluster) -> serde_json::Value {
+    until("the shard answers", || async {
+        let output = quorate(cluster, &["peek", "year", "acme", "--json"]);
+        (output.code == 0).then(|| output.json())
     })
     .await
 }
@@ -157,7 +155,7 @@ async fn charges_that_a_majority_lost_to_old_disks_can_be_restored() {
         cluster.restart(node);
     }
     // Otherwise the first node could win the next election.
-    while term_of_leader(&admin).await <= term {
+    while peek(&cluster).await["receipt"]["term"].as_u64().unwrap() <= term.0 {
         lose_power(&mut cluster, &[1, 2]);
     }
     cluster.restart(0);
@@ -172,8 +170,7 @@ async fn charges_that_a_majority_lost_to_old_disks_can_be_restored() {
     let output = end(restore.arg(restored.data_directory(0)));
     assert_eq!(output.code, 0, "{output:?}");
     restored.restart(0);
-    term_of_leader(&restored.admin()).await;
-    assert_eq!(quorate(&restored, &["peek", "year", "acme", "--json"]).json()["limits"][0]["remaining"], 79);
+    assert_eq!(peek(&restored).await["limits"][0]["remaining"], 79);
 }
 
 /// Shows that these tests can fail: with an fsync that persists nothing, they must detect lost charges.

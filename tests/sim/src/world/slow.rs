@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use quorate_node::services::Cluster;
@@ -17,6 +18,8 @@ use crate::schedule::scenarios::both_directions;
 
 /// The time after the fault in which the advice must end, in microseconds.
 const RECOVERY_US: i64 = 35_000_000;
+/// The time in which a node that is often paused gives its status, in microseconds.
+const STATUS_US: i64 = 500_000;
 const PREFIX: &str = "deadlines_missed_";
 
 impl World {
@@ -28,16 +31,16 @@ impl World {
             return;
         }
         let window = self.now..self.now + self.plan.fault_duration;
-        let cause = self.slow_down(self.plan.fault_duration);
+        let cause = self.slow_down(self.plan.fault_duration + STATUS_US);
         self.run_for(self.plan.fault_duration);
         if self.most_failed(&window) {
             self.expect_causes(&[cause], "after most checks have failed");
         } else {
             self.violation("names the cause", "most checks were decided, so the fault tests nothing");
         }
-        if !self.run_until(RECOVERY_US, |world| world.causes().is_empty()) {
-            self.expect_causes(&[], "long after the fault");
-        }
+        let recovered_at = self.now + RECOVERY_US;
+        while !self.causes().is_empty() && self.now < recovered_at {}
+        self.expect_causes(&[], "after the fault");
     }
 
     /// Schedules a fault of all nodes, or of a majority, and returns the cause that health must name.
@@ -75,14 +78,18 @@ impl World {
         ended.iter().filter(|op| stays_up::is_decided(op)).count() * 2 < ended.len()
     }
 
-    /// Returns the causes of missed deadlines that the nodes name.
-    fn causes(&self) -> BTreeSet<String> {
-        let nodes = self.node_machines().into_iter().filter_map(|machine| self.shared.nodes.get(machine));
-        let advice = nodes.flat_map(|node| Cluster::status(&*node).advice_details);
-        advice.filter_map(|advice| advice.code.strip_prefix(PREFIX).map(str::to_owned)).collect()
+    /// Asks each node for the causes of missed deadlines that it names. A node reads its clock only in its own runtime.
+    fn causes(&mut self) -> BTreeSet<String> {
+        let (report, reports) = mpsc::channel();
+        for machine in self.node_machines() {
+            let (Some(node), report) = (self.shared.nodes.get(machine), report.clone()) else { continue };
+            self.machines[machine].spawn(async move { drop(report.send(Cluster::status(&*node).advice_details)) });
+        }
+        self.run_for(STATUS_US);
+        reports.try_iter().flatten().filter_map(|advice| advice.code.strip_prefix(PREFIX).map(str::to_owned)).collect()
     }
 
-    fn expect_causes(&self, expected: &[&str], when: &str) {
+    fn expect_causes(&mut self, expected: &[&str], when: &str) {
         let causes = self.causes();
         if !causes.iter().eq(expected) {
             self.violation("names the cause", &format!("{when}, health names {causes:?} instead of {expected:?}"));
