@@ -16,6 +16,8 @@ use crate::environment::net::Impairment;
 use crate::schedule::action::Action;
 use crate::schedule::scenarios::both_directions;
 
+/// The least duration of the fault, in microseconds. Health does not report a short one.
+const SHORTEST_FAULT_US: i64 = 8_000_000;
 /// The time after the fault in which the advice must end, in microseconds.
 const RECOVERY_US: i64 = 35_000_000;
 /// The time in which a node that is often paused gives its status, in microseconds.
@@ -30,9 +32,10 @@ impl World {
         if !self.begin_strike(1) {
             return;
         }
-        let window = self.now..self.now + self.plan.fault_duration;
-        let cause = self.slow_down(self.plan.fault_duration + STATUS_US);
-        self.run_for(self.plan.fault_duration);
+        let duration = self.plan.fault_duration.max(SHORTEST_FAULT_US);
+        let window = self.now..self.now + duration;
+        let cause = self.slow_down(duration + STATUS_US);
+        self.run_for(duration);
         if self.most_failed(&window) {
             self.expect_causes(&[cause], "after most checks have failed");
         } else {
