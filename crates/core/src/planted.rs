@@ -465,6 +465,14 @@ faults! {
     LateAnswerNotCounted,
     /// The cause of missed deadlines is sought without the disks. Breaks "Health names the cause".
     CauseIgnoresDisks,
+    /// A drain tests only the node's first group, usually the control group. Breaks "No command causes an outage".
+    DrainTestsFirstGroup,
+    /// The test of who is left counts on neither end of a broken link. Breaks "No command causes an outage".
+    MajorityDropsLinkEnds,
+    /// Timely checks do not end the advice on missed deadlines, which only ages out. Breaks "Health names the cause".
+    AdviceOutlastsRecovery,
+    /// The round trip to a majority is the shortest one, which is the node's own zero. Breaks "Health names the cause".
+    CauseTakesShortestRoundTrip,
 }
 
 impl Planted {

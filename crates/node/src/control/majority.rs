@@ -168,6 +168,11 @@ impl<'a> Majority<'a> {
     fn stays(self, node: NodeId, gone: Option<NodeId>) -> bool {
         let lags = self.leading_replica().is_some_and(|leader| leader.lagging.contains(&node.0));
         let stops = self.node(node).is_some_and(|status| status.stops);
+        if quorate_core::planted!(MajorityDropsLinkEnds)
+            && self.voters().into_iter().any(|peer| !self.are_linked(node, peer))
+        {
+            return false;
+        }
         Some(node) != gone && self.is_up(node) && !lags && !stops
     }
 

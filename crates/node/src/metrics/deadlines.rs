@@ -92,6 +92,7 @@ impl DeadlineWindow {
     pub(super) fn lasting_misses(&self, now: Monotonic) -> Option<Misses> {
         let bad = self.slices(now).filter(|slice| slice.is_bad());
         let has_ended = !self.slices(now).rev().take(caps::MISSED_DEADLINES_SECONDS).any(Slice::is_bad);
+        let has_ended = if quorate_core::planted!(AdviceOutlastsRecovery) { false } else { has_ended };
         if has_ended || bad.clone().count() < caps::MISSED_DEADLINES_SECONDS {
             return None;
         }

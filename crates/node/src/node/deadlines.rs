@@ -45,9 +45,15 @@ impl Delays {
     fn of(own: &Observations, peers: &[&Observations], load_percent: u32) -> Delays {
         let all = || peers.iter().chain([&own]);
         let scheduling = of_majority(all().map(|node| node.timer_delay_us));
+        let round_trips = own.links.iter().map(|link| link.usual_us).chain([0]);
+        let round_trip = if quorate_core::planted!(CauseTakesShortestRoundTrip) {
+            Duration::from_micros(round_trips.min().unwrap_or_default())
+        } else {
+            of_majority(round_trips)
+        };
         Delays {
             sync: of_majority(all().map(|node| node.usual_sync_us.unwrap_or(node.sync_us))),
-            round_trip: of_majority(own.links.iter().map(|link| link.usual_us).chain([0])),
+            round_trip,
             scheduling: scheduling.max(Duration::from_micros(own.timer_delay_us)),
             load_percent,
         }

@@ -1,7 +1,7 @@
 //! Runs the theme `slow`, in which so many nodes have one fault that no choice of leaders helps.
 //!
 //! Checker `names the cause`: once most checks have failed for 30 s, a node's status names the injected cause, and none
-//! names another. No status has such advice before the fault, or 35 s after it.
+//! names another. No status has such advice before the fault. It ends within 15 s after it on leaders, and 35 s elsewhere.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -9,6 +9,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use quorate_node::services::Cluster;
+use quorate_proto::v1::NodeStatus;
 
 use super::World;
 use crate::check::stays_up;
@@ -20,9 +21,15 @@ use crate::schedule::scenarios::both_directions;
 const SHORTEST_FAULT_US: i64 = 8_000_000;
 /// The time after the fault in which the advice must end, in microseconds.
 const RECOVERY_US: i64 = 35_000_000;
+/// The same for the advice of a leader, which sees timely checks.
+const LEADER_RECOVERY_US: i64 = 15_000_000;
 /// The time in which a node that is often paused gives its status, in microseconds.
 const STATUS_US: i64 = 500_000;
 const PREFIX: &str = "deadlines_missed_";
+
+fn leads_shard(status: &NodeStatus) -> bool {
+    status.replicas.iter().any(|replica| replica.shard != 0 && replica.leader == status.id)
+}
 
 impl World {
     /// Injects the seed's fault as strike 1.
@@ -42,7 +49,13 @@ impl World {
             self.violation("names the cause", "most checks were decided, so the fault tests nothing");
         }
         let recovered_at = self.now + RECOVERY_US;
-        while !self.causes().is_empty() && self.now < recovered_at {}
+        let timely_at = self.now + LEADER_RECOVERY_US;
+        while !self.causes(leads_shard).is_empty() {
+            if self.now >= timely_at {
+                return self.violation("names the cause", "a leader keeps its advice although its checks are timely");
+            }
+        }
+        while !self.causes(|_| true).is_empty() && self.now < recovered_at {}
         self.expect_causes(&[], "after the fault");
     }
 
@@ -81,19 +94,20 @@ impl World {
         ended.iter().filter(|op| stays_up::is_decided(op)).count() * 2 < ended.len()
     }
 
-    /// Asks each node for the causes of missed deadlines that it names. A node reads its clock only in its own runtime.
-    fn causes(&mut self) -> BTreeSet<String> {
+    /// Returns the causes of missed deadlines that the `selected` nodes name. A node reads its clock only in its runtime.
+    fn causes(&mut self, selected: fn(&NodeStatus) -> bool) -> BTreeSet<String> {
         let (report, reports) = mpsc::channel();
         for machine in self.node_machines() {
             let (Some(node), report) = (self.shared.nodes.get(machine), report.clone()) else { continue };
-            self.machines[machine].spawn(async move { drop(report.send(Cluster::status(&*node).advice_details)) });
+            self.machines[machine].spawn(async move { drop(report.send(Cluster::status(&*node))) });
         }
         self.run_for(STATUS_US);
-        reports.try_iter().flatten().filter_map(|advice| advice.code.strip_prefix(PREFIX).map(str::to_owned)).collect()
+        let advice = reports.try_iter().filter(selected).flat_map(|status| status.advice_details);
+        advice.filter_map(|advice| advice.code.strip_prefix(PREFIX).map(str::to_owned)).collect()
     }
 
     fn expect_causes(&mut self, expected: &[&str], when: &str) {
-        let causes = self.causes();
+        let causes = self.causes(|_| true);
         if !causes.iter().eq(expected) {
             self.violation("names the cause", &format!("{when}, health names {causes:?} instead of {expected:?}"));
         }

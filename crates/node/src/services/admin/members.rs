@@ -249,6 +249,9 @@ pub(crate) async fn stop(cluster: &dyn Cluster, force: bool) -> Result<(), Quoru
     if !force && let Some(node) = cluster.me() {
         for group in Majority::on(&query_status(cluster).await, node) {
             group.ensure_can_spare(node).map_err(|harm| QuorumLoss { node, group: group.id(), harm })?;
+            if quorate_core::planted!(DrainTestsFirstGroup) {
+                break;
+            }
         }
     }
     guard.confirmed = true;
