@@ -91,8 +91,10 @@ impl DeadlineWindow {
     /// Returns the misses if enough seconds were bad, unless as many good ones have followed.
     pub(super) fn lasting_misses(&self, now: Monotonic) -> Option<Misses> {
         let bad = self.slices(now).filter(|slice| slice.is_bad());
-        let has_ended = !self.slices(now).rev().take(caps::MISSED_DEADLINES_SECONDS).any(Slice::is_bad);
-        let has_ended = if quorate_core::planted!(AdviceOutlastsRecovery) { false } else { has_ended };
+        let mut has_ended = !self.slices(now).rev().take(caps::MISSED_DEADLINES_SECONDS).any(Slice::is_bad);
+        if quorate_core::planted!(AdviceOutlastsRecovery) {
+            has_ended = false;
+        }
         if has_ended || bad.clone().count() < caps::MISSED_DEADLINES_SECONDS {
             return None;
         }

@@ -45,12 +45,11 @@ impl Delays {
     fn of(own: &Observations, peers: &[&Observations], load_percent: u32) -> Delays {
         let all = || peers.iter().chain([&own]);
         let scheduling = of_majority(all().map(|node| node.timer_delay_us));
-        let round_trips = own.links.iter().map(|link| link.usual_us).chain([0]);
-        let round_trip = if quorate_core::planted!(CauseTakesShortestRoundTrip) {
-            Duration::from_micros(round_trips.min().unwrap_or_default())
-        } else {
-            of_majority(round_trips)
-        };
+        let mut round_trip = of_majority(own.links.iter().map(|link| link.usual_us).chain([0]));
+        if quorate_core::planted!(CauseTakesShortestRoundTrip) {
+            // The shortest one is the node's own.
+            round_trip = Duration::ZERO;
+        }
         Delays {
             sync: of_majority(all().map(|node| node.usual_sync_us.unwrap_or(node.sync_us))),
             round_trip,
