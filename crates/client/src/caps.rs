@@ -242,7 +242,7 @@ pub(crate) const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// That timeout doubles up to this value each time it expires, in case the node is only slow.
 pub(crate) const NO_PROGRESS_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// A stream with an outstanding frame is closed if it receives nothing for this long.
-pub(crate) const SILENT_STREAM_TIMEOUT: Duration = Duration::from_millis(1500);
+pub(crate) const SILENT_STREAM_TIMEOUT: Duration = Duration::from_millis(1200);
 /// The timeout of a silent stream doubles up to this value each time it expires, in case the node is only slow. A
 /// prompt response resets it.
 pub(crate) const SILENT_STREAM_TIMEOUT_MAX: Duration = Duration::from_secs(6);

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use quorate_client::{
-    CheckSpec, Decision, DenialReason, Fallback, LimitDecision, Receipt, RequestId, ResetOutcome, limit,
+    CheckSpec, Decision, DenialReason, Error, ErrorKind, Fallback, LimitDecision, Receipt, RequestId, ResetOutcome,
+    limit,
 };
 use quorate_core::{LimitOptions, Micros};
 
@@ -53,8 +54,20 @@ pub(crate) async fn check(
         client.check_many([spec]).deadline(global.timeout).on_unavailable(Fallback::FailClosed).await.pop()
     };
     client.close().await;
-    let decision = decided.ok_or_else(|| Failure::failed("the client returned no result for the check"))??;
-    Ok(check_view(&decision, peek))
+    let decided = decided.ok_or_else(|| Failure::failed("the client returned no result for the check"))?;
+    Ok(check_view(&detect_stale_policies(global, decided).await?, peek))
+}
+
+/// Returns `result`. If that is an unknown policy, it first reads the policies, so that the command warns if no endpoint
+/// has the newest. The client's own copy has no such label.
+async fn detect_stale_policies<T>(global: &Global, result: Result<T, Error>) -> Result<T, Error> {
+    if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::UnknownPolicy)
+        && let Ok(admin) = admin(global)
+    {
+        // The caller may lack the right to list them.
+        let _ = admin.policies().list().await;
+    }
+    result
 }
 
 /// Clears the usage of `key` under `policy`.
@@ -63,7 +76,7 @@ pub(crate) async fn reset(global: &Global, policy: &str, key: &str) -> Result<Re
     let client = client(global).await?;
     let done = client.reset(policy, key).deadline(global.timeout).outcome().await;
     client.close().await;
-    Ok(done?)
+    Ok(detect_stale_policies(global, done).await?)
 }
 
 /// Blocks `key` under `policy`, and returns the time until its block ends.

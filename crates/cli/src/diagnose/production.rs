@@ -56,7 +56,7 @@ fn zones(status: &StatusView) -> Option<Problem> {
         return Some(Problem::new(
             "zone_unset",
             format!("these nodes have no zone, so replicas may share a rack or a site: {}", node_names(&unknown)),
-            "replace them one at a time with nodes that start with --zone, in three zones",
+            "start a node with --join and --zone for each, in three zones, and run `quorate node replace OLD --with NEW`",
         ));
     }
     let zones = BTreeSet::from_iter(status.nodes.iter().map(|node| &node.zone));

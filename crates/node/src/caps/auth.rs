@@ -25,6 +25,8 @@ pub const TOKEN_END_GRACE: Duration = Duration::from_millis(500);
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which a change waits for the control group to confirm that its caller is not revoked. It covers an election.
 pub(crate) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a stale node withholds the topology from a new client. A client dials another node every 100 ms.
+pub(crate) const STALE_TOPOLOGY_DELAY: Duration = Duration::from_millis(250);
 /// Interval at which a node checks whether it has caught up.
 pub const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum interval between log lines about refused calls.

@@ -64,7 +64,8 @@ pub(crate) const LISTING_STEP_DELAY: Duration = Duration::from_millis(1);
 pub const OVERRIDES_AUDITED_SINGLY: usize = 100;
 /// Timeout of one attempt to reach a shard's leader, if the call can be repeated.
 pub const KEYS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a node waits for newer policies or a newer cluster version before it rejects a call of `Keys`.
+/// How long a node waits for newer policies or a newer cluster version before it rejects a call of `Keys`, and a leader
+/// for its majority before it labels a read as stale.
 pub const KEYS_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
 const _: () = assert!(OVERRIDES_PER_CALL <= quorate_core::caps::COMMANDS_PER_FRAME);

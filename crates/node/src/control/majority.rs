@@ -12,9 +12,7 @@ use quorate_core::{GroupId, NodeId};
 use quorate_proto::v1;
 
 use super::placement::repair::is_down;
-
-/// The codes of the warnings of a node that delays every commit that needs it.
-const SYMPTOMS: [&str; 3] = ["starved", "network_unstable", "disk_slow"];
+use crate::fitness::DELAYS_COMMITS;
 
 /// The service that a group's callers get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,6 +73,11 @@ impl<'a> Majority<'a> {
     /// Returns all voters, old and new ones during a membership change.
     pub(crate) fn voters(self) -> BTreeSet<NodeId> {
         self.group.replicas.iter().filter(|replica| replica.voter).map(|replica| NodeId(replica.node)).collect()
+    }
+
+    /// Returns the voters besides `node` that are down, lagging or stopping.
+    pub(crate) fn absent_besides(self, node: NodeId) -> Vec<NodeId> {
+        self.voters().into_iter().filter(|voter| *voter != node && !self.stays(*voter, None)).collect()
     }
 
     /// Returns whether the group could commit without `node`.
@@ -184,7 +187,7 @@ impl<'a> Majority<'a> {
         let Some(status) = self.node(node) else { return false };
         let deadline_us = self.nodes.iter().map(|node| node.deadline_us).filter(|us| *us > 0).min();
         deadline_us.is_some_and(|deadline_us| status.sync_us.saturating_add(status.round_trip_us) > deadline_us)
-            || status.warning_details.iter().any(|warning| SYMPTOMS.contains(&&*warning.code))
+            || status.warning_details.iter().any(|warning| DELAYS_COMMITS.contains(&&*warning.code))
     }
 
     fn are_linked(self, a: NodeId, b: NodeId) -> bool {

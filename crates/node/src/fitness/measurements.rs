@@ -14,14 +14,14 @@ use quorate_proto::v1::{LinkObservation, Observations};
 pub(super) struct Measurements(pub(super) BTreeMap<NodeId, Arc<Observations>>);
 
 /// Returns the shortest delay that `count` of `delays` do not exceed.
-pub(super) fn met_by(count: usize, delays: impl Iterator<Item = Duration>) -> Option<Duration> {
+pub(crate) fn met_by(count: usize, delays: impl Iterator<Item = Duration>) -> Option<Duration> {
     let mut delays = Vec::from_iter(delays);
     delays.sort_unstable();
     delays.get(count.checked_sub(1)?).copied()
 }
 
 /// Returns the shortest round trip of a link. A broken link is long, not short.
-pub(super) fn shortest_us(link: &LinkObservation) -> u64 {
+pub(crate) fn shortest_us(link: &LinkObservation) -> u64 {
     if link.best_us == 0 { link.usual_us } else { link.best_us }
 }
 

@@ -33,10 +33,11 @@ use tokio::time::Instant;
 
 use self::comparison::{Comparison, Load, stands_out};
 use self::measurements::Measurements;
+pub(crate) use self::measurements::{met_by, shortest_us};
 use self::probation::Probation;
 pub(crate) use self::ranking::{Condition, Rank, Ranking, Verdict};
 use self::symptom::Symptom;
-pub(crate) use self::symptom::{DISTANT, LINK_DOWN};
+pub(crate) use self::symptom::{DELAYS_COMMITS, DISTANT, LINK_DOWN};
 use self::window::Window;
 use crate::caps;
 

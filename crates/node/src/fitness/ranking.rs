@@ -56,7 +56,7 @@ impl Condition {
     }
 }
 
-/// What the ranking knows of a node besides its measurements.
+/// The facts about a node that the ranking uses besides its measurements.
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
     condition: Condition,

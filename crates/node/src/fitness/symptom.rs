@@ -14,6 +14,8 @@ pub(crate) const LINK_DOWN: &str = "link_down";
 pub(super) const STARVED: &str = "starved";
 pub(super) const NETWORK_UNSTABLE: &str = "network_unstable";
 pub(super) const DISK_SLOW: &str = "disk_slow";
+/// The codes of the warnings of a node that delays every commit that needs it.
+pub(crate) const DELAYS_COMMITS: [&str; 3] = [STARVED, NETWORK_UNSTABLE, DISK_SLOW];
 
 const LEADERSHIPS_MOVE: &str = ", so leaderships move to other nodes where possible";
 

@@ -6,10 +6,11 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_proto::v1::{LinkObservation, NodeProblem, Observations};
+use quorate_proto::v1::{NodeProblem, Observations};
 
 use super::Node;
 use crate::caps;
+use crate::fitness::{met_by, shortest_us};
 use crate::metrics::Misses;
 
 /// The delays that a commit of this node meets.
@@ -36,9 +37,8 @@ enum Cause {
 
 /// Returns the value that a majority of the nodes does not exceed.
 fn of_majority(micros: impl Iterator<Item = u64>) -> Duration {
-    let mut micros = Vec::from_iter(micros);
-    micros.sort_unstable();
-    Duration::from_micros(micros.get(micros.len() / 2).copied().unwrap_or_default())
+    let delays = Vec::from_iter(micros.map(Duration::from_micros));
+    met_by(delays.len() / 2 + 1, delays.into_iter()).unwrap_or_default()
 }
 
 impl Delays {
@@ -121,9 +121,7 @@ impl Node {
     pub(super) fn round_trip_to_majority(&self) -> Duration {
         let Some(member) = self.member() else { return Duration::ZERO };
         let fitness = member.fitness();
-        // A broken link is long, not short.
-        let length = |link: &LinkObservation| if link.best_us == 0 { link.usual_us } else { link.best_us };
-        of_majority(fitness.observations().links.iter().map(length).chain([0]))
+        of_majority(fitness.observations().links.iter().map(shortest_us).chain([0]))
     }
 
     /// Returns advice while this node keeps missing its callers' deadlines, and logs when that starts and ends. The
@@ -146,6 +144,8 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
+    use quorate_proto::v1::LinkObservation;
+
     use super::*;
 
     /// Returns the advice of the first of three nodes, given each one's sync and timer delay, and its two round trips.

@@ -70,8 +70,9 @@ impl Node {
         let newest = self.clients.subscribe();
         let checks = Checks::new(Arc::clone(&self.ingress), self.advertise(), Arc::clone(&self.reports), newest)
             .with_tls(self.tls.clone());
-        let topology = Topology::new(self.clients.subscribe(), self.subscribers.clone());
-        let node = self.shared();
+        let (node, watched) = (self.shared(), self.shared());
+        let topology = Topology::new(self.clients.subscribe(), self.subscribers.clone())
+            .with_freshness(move || watched.member().is_some_and(|member| member.is_up_to_date()));
         let versions =
             VersionsServer::new(Admin::new(Arc::clone(&node))).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES);
         let keys = KeysServer::new(self.keys()).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES);

@@ -9,6 +9,8 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -150,16 +152,36 @@ impl Drop for Subscription {
 }
 
 /// The `Topology` gRPC service.
-#[derive(Debug)]
 pub struct Topology {
     topology: TopologyReceiver,
     subscribers: Subscribers,
+    /// Returns whether the node has the newest policies.
+    is_up_to_date: AssertUnwindSafe<Box<dyn Fn() -> bool + Send + Sync>>,
+}
+
+impl fmt::Debug for Topology {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Topology").field("subscribers", &self.subscribers).finish_non_exhaustive()
+    }
 }
 
 impl Topology {
     /// Creates a service that streams the snapshots from `topology`, and counts its streams in `subscribers`.
     pub fn new(topology: TopologyReceiver, subscribers: Subscribers) -> Topology {
-        Topology { topology, subscribers }
+        Topology { topology, subscribers, is_up_to_date: AssertUnwindSafe(Box::new(|| true)) }
+    }
+
+    pub(crate) fn with_freshness(self, is_up_to_date: impl Fn() -> bool + Send + Sync + 'static) -> Topology {
+        Topology { is_up_to_date: AssertUnwindSafe(Box::new(is_up_to_date)), ..self }
+    }
+
+    /// Waits briefly while this node is stale. A client takes the policies of the first node that answers, and would report
+    /// a newer policy as missing.
+    async fn yield_to_current_nodes(&self) {
+        let until = Instant::now() + caps::STALE_TOPOLOGY_DELAY;
+        while !(self.is_up_to_date.0)() && Instant::now() < until {
+            sleep(caps::CATCH_UP_INTERVAL).await;
+        }
     }
 }
 
@@ -169,15 +191,20 @@ impl v1::topology_server::Topology for Topology {
 
     async fn watch(&self, request: Request<v1::WatchTopologyRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let (capabilities, access) = (Capabilities::of(request.metadata()), Access::of(request.extensions()));
-        let is_old_client = capabilities.is_empty() && !request.metadata().contains_key(NODE);
+        let is_node = request.metadata().contains_key(NODE);
+        let is_old_client = capabilities.is_empty() && !is_node;
         let (mut topology, client) = (self.topology.clone(), request.into_inner());
         let snapshot = topology.borrow().clone().ok_or_else(|| Status::failed_precondition(NO_CLUSTER))?;
+        let known = snapshot.client_policy_version(&client);
+        if known.is_none() && !is_node {
+            self.yield_to_current_nodes().await;
+        }
         topology.mark_changed();
         let counted =
             (client.counted_by != snapshot.topology.cluster_id).then(|| self.subscribers.wait_until_counted());
         let watcher = Watcher {
             topology,
-            known: snapshot.client_policy_version(&client),
+            known,
             capabilities,
             counted,
             readable: access.readable(),
@@ -423,6 +450,18 @@ mod tests {
             let watcher = Watcher { topology, known: None, capabilities, counted: None, readable, subscription };
             let set = watcher.next().await.unwrap().0.unwrap().policies.unwrap();
             assert_eq!(set.policies, [expected]);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stale_node_answers_a_new_client_last() {
+        let (_sender, topology) = watch::channel(snapshot_with(1, 3, 5));
+        for (stale_ms, policy_version, expected_ms) in [(0, 0, 0), (30, 0, 30), (9_000, 0, 250), (9_000, 4, 0)] {
+            let start = Instant::now();
+            let service = Topology::new(topology.clone(), Subscribers::default())
+                .with_freshness(move || start.elapsed().as_millis() >= stale_ms);
+            let update = open_stream(&service, 7, policy_version).await.next().await.unwrap().unwrap();
+            assert_eq!((start.elapsed().as_millis(), update.policies.unwrap().version), (expected_ms, 5));
         }
     }
 

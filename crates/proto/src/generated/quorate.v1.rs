@@ -14072,6 +14072,9 @@ pub struct KeysReply {
     pub revision: ::core::option::Option<PlanRevisionResponse>,
     #[prost(message, optional, tag = "44")]
     pub erased: ::core::option::Option<EraseResponse>,
+    /// True if the leader has answered a read without contact with a majority, so that another leader may know more.
+    #[prost(bool, tag = "45")]
+    pub is_stale: bool,
 }
 /// One shard's knowledge of the correction of a grant.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -48,6 +48,7 @@ mod settlements;
 mod slow_disks;
 mod snapshots;
 mod splits;
+mod stale_reads;
 mod stalled_log;
 mod tls;
 mod transport;

@@ -183,7 +183,7 @@ pub(crate) async fn commit_command(
             // The refusal may only be a consequence of an earlier attempt that succeeded.
             Ok(Reply::Refused(refusal)) if maybe_applied => return Err(unknown_outcome(&refusal.message)),
             Ok(Reply::Refused(refusal)) => return Err(refused(refusal.kind(), refusal.message)),
-            Ok(Reply::NotLeader(_)) => ("the leader has just changed".to_owned(), false),
+            Ok(Reply::NotLeader(_)) => ("it has no leader, or the leader has just changed".to_owned(), false),
             Ok(Reply::Unknown(_)) => ("the leader was lost before it confirmed the command".to_owned(), true),
             Ok(reply) => return Ok(reply),
             Err(error) => (error.to_string(), error.is_outcome_unknown()),

@@ -225,11 +225,17 @@ pub(super) async fn drain(
 
 /// A drain was rejected because `group` needs `node`.
 #[derive(Debug, thiserror::Error)]
-#[error("without {node}, {} {harm}, or force the drain", group_name(*.group))]
+#[error("without {node}, {} {harm}, or force the drain with `--force`{}", group_name(*.group), absent_note(.absent))]
 pub(crate) struct QuorumLoss {
     node: NodeId,
     group: GroupId,
     harm: Harm,
+    absent: Vec<NodeId>,
+}
+
+fn absent_note(absent: &[NodeId]) -> String {
+    let names = Vec::from_iter(absent.iter().map(NodeId::to_string));
+    if names.is_empty() { String::new() } else { format!(" (down, lagging or stopping: {})", names.join(", ")) }
 }
 
 pub(crate) fn group_name(group: GroupId) -> String {
@@ -248,7 +254,9 @@ pub(crate) async fn stop(cluster: &dyn Cluster, force: bool) -> Result<(), Quoru
     let mut guard = StoppingGuard::announce(cluster);
     if !force && let Some(node) = cluster.me() {
         for group in Majority::on(&query_status(cluster).await, node) {
-            group.ensure_can_spare(node).map_err(|harm| QuorumLoss { node, group: group.id(), harm })?;
+            if let Err(harm) = group.ensure_can_spare(node) {
+                return Err(QuorumLoss { node, group: group.id(), harm, absent: group.absent_besides(node) });
+            }
             if quorate_core::planted!(DrainTestsFirstGroup) {
                 break;
             }

@@ -3,13 +3,16 @@
 //! Reads come from the leader's applied state. Unless they follow a tick, they lack the early grants of the last 100 ms.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_core::{CommandResult, Fingerprint, Micros, PolicyId, ShardCommand, ShardId, ShardVersion};
 use quorate_proto::convert::keys::ShardView;
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use super::Forwarder;
+use crate::caps;
 use crate::control::ControlState;
 use crate::sequencer::ShardReader;
 use crate::services::ingress::{ShardHandle, error, upgrading};
@@ -79,6 +82,21 @@ impl<'a> ShardLeader<'a> {
     pub(crate) fn read_key<R>(&self, key: &str, read: impl FnOnce(ShardView<'_>) -> Served<R>) -> Served<R> {
         let hash = self.state.ring_secret().hash(key.as_bytes());
         self.read(|view| ensure_owned(view.shard, Some(hash)).and_then(|()| read(view)))
+    }
+
+    /// Answers a `read` that must stay possible without a majority. The reply is labeled as stale unless the leader lease
+    /// or a prompt commit shows that this node still leads.
+    pub(super) async fn read_labeled(&self, read: impl FnOnce(&Self) -> Served) -> Served {
+        let mut is_stale = false;
+        if !self.reader().has_lease() {
+            let limit = caps::KEYS_CATCH_UP_TIMEOUT.min(Duration::from_micros(self.budget.0.unsigned_abs() / 2));
+            match timeout(limit, Box::pin(self.tick())).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) if error.code() == ErrorCode::NotLeader => return Err(error),
+                Ok(Err(_)) | Err(_) => is_stale = true,
+            }
+        }
+        Ok(v1::KeysReply { is_stale, ..read(self)? })
     }
 
     /// Commits a tick. The applied state then has every command that was answered before, and its time is the present.

@@ -23,7 +23,7 @@ mod time;
 use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use futures::FutureExt as _;
 use prost::Message;
@@ -70,6 +70,8 @@ pub(super) struct ServiceCall {
     pub(super) access: Access,
     pub(super) deadline: Instant,
     pub(super) attempt: Attempt,
+    /// Set if the answer rests on a state that may lack recent changes.
+    is_stale: Arc<AtomicBool>,
     /// The call's part of its caller's memory budget, which the last clone releases.
     _allotment: Option<Arc<Allotment>>,
 }
@@ -88,8 +90,8 @@ impl Forwarder {
 
     /// Starts a call of the node's own, which has every right.
     pub(super) fn own_call(self: &Arc<Self>, state: Arc<ControlState>, deadline: Instant) -> ServiceCall {
-        let (access, attempt) = Default::default();
-        ServiceCall { forwarder: Arc::clone(self), state, access, deadline, attempt, _allotment: None }
+        let (access, attempt, is_stale) = Default::default();
+        ServiceCall { forwarder: Arc::clone(self), state, access, deadline, attempt, is_stale, _allotment: None }
     }
 
     /// Starts a call whose request has `bytes` bytes, unless it is for another cluster or over its caller's budget.
@@ -112,7 +114,8 @@ impl Forwarder {
             return Err(Status::resource_exhausted(problem));
         }
         let (forwarder, access, attempt) = (Arc::clone(self), Access::of(extensions), Attempt::default());
-        Ok(ServiceCall { forwarder, state, access, deadline, attempt, _allotment: allotment.map(Arc::new) })
+        let (is_stale, _allotment) = (Arc::default(), allotment.map(Arc::new));
+        Ok(ServiceCall { forwarder, state, access, deadline, attempt, is_stale, _allotment })
     }
 
     /// Runs `handler` to its end, even if the caller goes away. Until then the request counts against the caller's
@@ -133,6 +136,7 @@ impl Forwarder {
             call.catch_up().boxed().await?;
         }
         drop((metadata, extensions));
+        let is_stale = Arc::clone(&call.is_stale);
         // tokio would compile its task harness again for each type of output.
         let task = task::spawn(handler(call, message).map(|result| Box::new(result) as Box<dyn Any + Send>));
         let output = task.await.map_err(|_| Status::unknown("the node stopped during the call"))?;
@@ -144,7 +148,8 @@ impl Forwarder {
         if has_request_ids {
             response.metadata_mut().insert(trailers::REQUEST_IDS, MetadataValue::from_static("true"));
         }
-        Ok(response)
+        let freshness = if is_stale.load(Ordering::Relaxed) { Freshness::Stale } else { Freshness::Current };
+        freshness.label(Ok(response))
     }
 }
 
@@ -193,6 +198,11 @@ impl ServiceCall {
             self.state = newest;
         }
         Ok(freshness)
+    }
+
+    /// Labels the call's response as stale, so that the caller prefers another node's.
+    pub(super) fn label_stale(&self) {
+        self.is_stale.store(true, Ordering::Relaxed);
     }
 
     /// Fails unless the control group confirms that the caller of an audited change is not revoked. A client's calls are in

@@ -98,7 +98,12 @@ impl ServiceCall {
                     leader = Some(NodeId(error.leader)).filter(|leader| leader.0 != 0 && *leader != node);
                     problem = error.message;
                 }
-                Ok(reply) => return Routed { reply: Ok(reply), had_lost_attempt },
+                Ok(reply) => {
+                    if reply.is_stale {
+                        self.label_stale();
+                    }
+                    return Routed { reply: Ok(reply), had_lost_attempt };
+                }
                 Err(error) => {
                     had_lost_attempt |= matches!(error, CallError::Lost { .. });
                     problem = error.to_string();

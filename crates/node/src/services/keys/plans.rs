@@ -38,8 +38,7 @@ impl<C: Cluster> plans_server::Plans for Keys<C> {
     }
 
     async fn list(&self, request: Request<v1::PlanListRequest>) -> Reply<v1::PlanListResponse> {
-        let response = self.forwarder.handle(request, |call, _| call.list_plans()).await?;
-        response.get_ref().1.label(Ok(response.map(|(plans, _)| plans)))
+        self.forwarder.handle(request, |call, _| call.list_plans()).await
     }
 
     async fn members(&self, request: Request<v1::PlanMembersRequest>) -> Reply<v1::PlanMembersResponse> {
@@ -88,13 +87,15 @@ impl ServiceCall {
         Ok(plans)
     }
 
-    async fn list_plans(mut self) -> Result<(v1::PlanListResponse, Freshness), Status> {
+    async fn list_plans(mut self) -> Result<v1::PlanListResponse, Status> {
         self.permit_plans(BTreeSet::new()).await?;
-        let freshness = self.catch_up().await?;
+        if self.catch_up().await? == Freshness::Stale {
+            self.label_stale();
+        }
         let mut plans = self.plans().await?;
         let is_covered = self.access.scope().plan_filter(self.state.policy_defs());
         plans.retain(|plan| is_covered(&plan.name));
-        Ok((v1::PlanListResponse { plans }, freshness))
+        Ok(v1::PlanListResponse { plans })
     }
 
     async fn list_members(mut self, request: v1::PlanMembersRequest) -> Result<v1::PlanMembersResponse, Status> {
