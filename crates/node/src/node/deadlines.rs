@@ -70,6 +70,9 @@ impl Delays {
         if self.load_percent >= caps::SATURATED_PERCENT {
             return Cause::Load;
         }
+        if self.scheduling >= misses.deadline {
+            return Cause::Cpu;
+        }
         let is_long = |delay: Duration| delay >= misses.deadline / 2;
         // A check waits for several turns of the scheduler, as a probe does, and for the commit before its own.
         let cpu = self.scheduling * caps::SCHEDULER_TURNS_PER_COMMIT;
@@ -167,7 +170,7 @@ mod tests {
             let delays = Delays { scheduling: Duration::from_millis(scheduling_ms), ..Delays::default() };
             delays.cause(Misses { deadline: Duration::from_millis(50), latency: Duration::from_millis(3) })
         };
-        assert_eq!([cause(1), cause(270)], [Cause::Callers, Cause::Cpu]);
+        assert_eq!([cause(1), cause(20)], [Cause::Callers, Cause::Cpu]);
     }
 
     #[test]
@@ -179,6 +182,7 @@ mod tests {
             (advice([60, 60, 60], [42; 3], [90, 90], 5), "disk"),
             (advice([60, 60, 60], [90; 3], [90, 90], 5), "cpu"),
             (advice([280; 3], [250; 3], [270, 270], 5), "cpu"),
+            (advice([3, 272, 277], [0, 90, 96], [179, 179], 0), "cpu"),
             (advice([1, 1, 900], [1; 3], [80, 80], 5), "network"),
             (advice([2, 2, 2], [40, 1, 1], [90, 90], 5), "cpu"),
             (advice([2, 2, 2], [1, 40, 40], [90, 90], 5), "cpu"),
