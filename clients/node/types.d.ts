@@ -140,6 +140,11 @@ export interface WithCredits {
   credits?: number;
 }
 
+export interface Adjusted extends Allowance, WithCredits, Replayable {
+  /** The units that a negative adjustment has given back. It is absent below cluster version 7. */
+  givenBack?: number;
+}
+
 export interface Verdict extends Allowance, WithCredits {
   allowed: boolean;
   /** The cause of a denial. It is absent if this client has denied by itself, or the gateway is older than 0.5.0. */
@@ -287,6 +292,8 @@ export interface Usage {
   used: number;
   /** Under a policy with credits, the part of `used` that came from lots, or is owed. */
   fromCredits?: number;
+  /** The part of `fromCredits` that no lot has paid yet. */
+  owed?: number;
   /** It is absent if the key is unlimited. */
   limit?: number;
   /** Whether the total is final. */
@@ -320,6 +327,18 @@ export interface AddCreditsOptions extends LotOptions {
   expires?: Instant | undefined;
 }
 
+export interface VoidCreditsOptions extends LotOptions {
+  /** Takes back only this many of the lot's units, in all: the largest number received counts. Needs cluster version 7. */
+  units?: number | undefined;
+}
+
+export interface ListCreditsOptions extends CallOptions {
+  /** Lists only lower balances. */
+  below?: number | undefined;
+  /** Lists each key's lots too. Needs cluster version 7. */
+  lots?: boolean | undefined;
+}
+
 export interface Credited {
   /** False for a repeat, also the client's own; for an add whose ID was voided; and for a void of an expired lot. */
   changed: boolean;
@@ -334,10 +353,16 @@ export interface CreditLot {
   /** The units that were added, or 0 if the ID was voided first. */
   units: number;
   left: number;
-  /** The units that were lost to its expiry or void. */
+  /** The units that were lost to its expiry or voids. */
   lost: number;
   expires?: string;
   voidedAt?: string;
+  /** It is absent if the lot was added below cluster version 7. */
+  addedAt?: string;
+  /** The units that the key has used. Gateways up to release 0.5.0 leave it out. */
+  spent?: number;
+  /** The units of its largest partial void. */
+  voidUnits?: number;
 }
 
 export interface KeyBalance {
@@ -515,7 +540,7 @@ export class Client {
     key: Key,
     units: number,
     options?: { windowMs?: number | undefined } & KeyedOptions,
-  ): Promise<Allowance & WithCredits & Replayable>;
+  ): Promise<Adjusted>;
   /** Denies the key's calls for `durationMs`, for all clients. Returns the time until its block ends, which it never shortens. */
   block(policy: string, key: Key, durationMs: number, options?: CallOptions): Promise<number>;
   /** Lifts a key's block, and keeps its usage. It needs the right to reset. */
@@ -557,11 +582,11 @@ export class Client {
   /** Adds a lot of credits. A repeat of its ID changes nothing, and is refused if its units differ. */
   addCredits(policy: string, key: Key, units: number, options: AddCreditsOptions): Promise<Credited>;
   /** Ends a lot. If it has not been added yet, adding it will do nothing. */
-  voidCredits(policy: string, key: Key, options: LotOptions): Promise<Credited>;
+  voidCredits(policy: string, key: Key, options: VoidCreditsOptions): Promise<Credited>;
   /** Returns a key's balance and lots. */
   credits(policy: string, key: Key, options?: CallOptions): Promise<KeyCredits>;
   /** Yields the keys that have a debt or a lot, and with `below` only lower balances. The timeout applies to each page. */
-  listCredits(policy: string, options?: { below?: number | undefined } & CallOptions): AsyncIterable<KeyBalance>;
+  listCredits(policy: string, options?: ListCreditsOptions): AsyncIterable<KeyBalance & { lots?: CreditLot[] }>;
 }
 
 /**

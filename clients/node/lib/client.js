@@ -316,22 +316,26 @@ class Client {
   /** @type {Api.Client["voidCredits"]} */
   async voidCredits(policy, key, options) {
     const id = lotId(options);
-    only(options, ["id"], CALL);
-    return this.#changeCredits("credits/void", { policy, key: keyText(key), id }, options);
+    const { units } = only(options, ["id", "units"], CALL);
+    // JSON would turn NaN into null, which voids the whole lot.
+    if (units !== undefined && !Number.isSafeInteger(units)) {
+      throw new TypeError("units must be a whole number; leave it out to void the whole lot");
+    }
+    return this.#changeCredits("credits/void", { policy, key: keyText(key), id, units }, options);
   }
 
   /** @type {Api.Client["credits"]} */
   async credits(policy, key, options = {}) {
     const body = await this.#read("credits/get", { policy, key: keyText(key) }, only(options, CALL));
-    return { ...camelCased(body), lots: rows(body, "lots").map(camelCased) };
+    return withLots(body);
   }
 
   /** @type {Api.Client["listCredits"]} */
   listCredits(policy, options = {}) {
-    const { below } = only(options, CALL, ["below"]);
+    const { below, lots } = only(options, CALL, ["below", "lots"]);
     return listing(
-      (page) => this.#read("credits/list", { policy, below, page }, options),
-      (body) => rows(body, "balances").map(camelCased),
+      (page) => this.#read("credits/list", { policy, below, lots: unlessFalse(lots), page }, options),
+      (body) => rows(body, "balances").map(lots ? withLots : camelCased),
     );
   }
 
@@ -443,3 +447,11 @@ class Client {
 }
 
 module.exports = { Client, ABANDON, ADJUST_UNSTORED };
+
+/**
+ * @param {any} body A key's balance and lots, as the gateway sends them.
+ * @returns {Api.KeyCredits}
+ */
+function withLots(body) {
+  return { ...camelCased(body), lots: rows(body, "lots").map(camelCased) };
+}

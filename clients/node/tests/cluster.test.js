@@ -288,11 +288,23 @@ test("credits are added once, spent, voided and owed", async () => {
   assert.deepEqual(await client.voidCredits("wallet", "buyer", { id: "order" }), { changed: true, units: 9, balance: 0 });
   assert.equal((await client.adjust("wallet", "buyer", 2)).credits, -2);
   const [{ fromCredits, end }] = await client.usage("wallet", "buyer");
-  const { balance, lots: [{ voidedAt, ...lot }] } = await client.credits("wallet", "buyer");
-  assert.deepEqual([fromCredits, balance, lot], [3, -2, { id: "order", units: 10, left: 0, lost: 9, expires: end }]);
+  const { balance, lots: [{ voidedAt, addedAt, ...lot }] } = await client.credits("wallet", "buyer");
+  assert.deepEqual([fromCredits, balance, lot], [3, -2, { id: "order", units: 10, spent: 1, left: 0, lost: 9, expires: end }]);
+  assert.ok(Date.parse(addedAt) <= Date.parse(voidedAt));
   assert.ok(Date.parse(voidedAt) < Date.parse(end));
   assert.deepEqual(await collect(client.listCredits("wallet", { below: 0 })), [{ key: "buyer", balance: -2 }]);
   assert.deepEqual(await collect(client.listCredits("wallet", { below: -2 })), []);
+});
+
+test("a partial void shows in the lots, and a negative adjustment says what it gave back", async () => {
+  await client.addCredits("wallet", "refunded", 100, { id: "pack" });
+  assert.equal((await client.voidCredits("wallet", "refunded", { id: "pack", units: 40 })).balance, 60);
+  await assert.rejects(client.voidCredits("wallet", "refunded", { id: "pack", units: NaN }), TypeError);
+  await client.adjust("wallet", "refunded", 70);
+  assert.equal((await client.usage("wallet", "refunded"))[0].owed, 10);
+  assert.equal((await client.adjust("wallet", "refunded", -99)).givenBack, 70);
+  const [lot] = (await collect(client.listCredits("wallet", { lots: true }))).find(({ key }) => key === "refunded").lots;
+  assert.deepEqual([lot.spent, lot.lost, lot.left, lot.voidUnits], [0, 40, 60, 40]);
 });
 
 test("an overtaken sync reads again, and ends a cached denial", async (context) => {

@@ -378,9 +378,10 @@ impl Connection {
         self.billing()?.change_credits(key.py(), target, change.expires(times::expiry(expires)?))
     }
 
-    fn void_credits(&self, policy: String, key: Any<'_>, id: Any<'_>) -> PyResult<Call> {
+    fn void_credits(&self, policy: String, key: Any<'_>, id: Any<'_>, units: Option<Any<'_>>) -> PyResult<Call> {
         let target = Target::new(None, policy, &key)?;
-        let change = CreditChange::void(&target.key, lot_id(&id)?);
+        let mut change = CreditChange::void(&target.key, lot_id(&id)?);
+        change.void_units = units.map(|units| arguments::units("the units", &units)).transpose()?;
         self.billing()?.change_credits(key.py(), target, change)
     }
 

@@ -40,7 +40,7 @@ impl From<admin::Credited> for Credited {
     }
 }
 
-/// A key's balance, which is negative under a debt, and its lots in spending order. A listing leaves those out.
+/// A key's balance, which is negative under a debt, and its lots in spending order. A listing has those on request.
 #[pyclass(frozen, get_all, module = "quorate")]
 pub(crate) struct KeyCredits {
     key: String,
@@ -61,7 +61,7 @@ impl From<admin::KeyCredits> for KeyCredits {
     }
 }
 
-/// Units that were bought or given once. `lost` counts those that its expiry or void has taken.
+/// Units that were bought or given once. `lost` counts those that its expiry or voids have taken.
 #[pyclass(frozen, get_all, module = "quorate")]
 #[derive(Clone)]
 pub(crate) struct CreditLot {
@@ -71,6 +71,9 @@ pub(crate) struct CreditLot {
     lost: u64,
     expires: Option<SystemTime>,
     voided_at: Option<SystemTime>,
+    added_at: Option<SystemTime>,
+    spent: u64,
+    void_units: Option<u64>,
 }
 
 #[pymethods]
@@ -81,8 +84,11 @@ impl CreditLot {
 }
 
 impl From<admin::CreditLot> for CreditLot {
-    fn from(admin::CreditLot { id, units, left, lost, expires, voided_at, .. }: admin::CreditLot) -> Self {
-        Self { id, units, left, lost, expires: expires.map(system_time), voided_at: voided_at.map(system_time) }
+    fn from(lot: admin::CreditLot) -> Self {
+        let spent = lot.spent();
+        let [expires, voided_at, added_at] = [lot.expires, lot.voided_at, lot.added_at].map(|at| at.map(system_time));
+        let admin::CreditLot { id, units, left, lost, void_units, .. } = lot;
+        Self { id, units, left, lost, expires, voided_at, added_at, spent, void_units }
     }
 }
 

@@ -264,6 +264,11 @@ impl Adjusted {
     }
 
     #[getter]
+    fn given_back(&self) -> Option<u64> {
+        self.inner.given_back
+    }
+
+    #[getter]
     fn replayed(&self) -> bool {
         self.inner.replayed
     }

@@ -45,6 +45,7 @@ pub(crate) struct Usage {
     end: SystemTime,
     used: u64,
     from_credits: Option<u64>,
+    owed: Option<u64>,
     limit: Option<u64>,
     ended: bool,
     incomplete: bool,
@@ -63,18 +64,20 @@ impl Usage {
 }
 
 fn rows(rows: Vec<KeyUsage>) -> Vec<Usage> {
-    let row = |KeyUsage { key, plan, start, end, used, from_credits, limit, ended, incomplete, closing, .. }| Usage {
-        key,
-        plan,
-        start: system_time(start),
-        end: system_time(end),
-        used,
-        from_credits,
-        limit,
-        ended,
-        incomplete,
-        closing,
-    };
+    let row =
+        |KeyUsage { key, plan, start, end, used, from_credits, owed, limit, ended, incomplete, closing, .. }| Usage {
+            key,
+            plan,
+            start: system_time(start),
+            end: system_time(end),
+            used,
+            from_credits,
+            owed,
+            limit,
+            ended,
+            incomplete,
+            closing,
+        };
     rows.into_iter().map(row).collect()
 }
 
@@ -242,6 +245,7 @@ impl Billing {
         py: Python<'_>,
         policy: String,
         below: Option<Any<'_>>,
+        lots: bool,
         page: Option<String>,
     ) -> PyResult<Call> {
         let read = |value: Any<'_>| {
@@ -249,7 +253,10 @@ impl Billing {
         };
         let below = below.map(read).transpose()?;
         self.call(py, async move |admin| {
-            let page = admin.credits_list(&policy, below, page.as_deref()).await?;
+            let page = match lots {
+                true => admin.credits_list_lots(&policy, below, page.as_deref()).await?,
+                false => admin.credits_list(&policy, below, page.as_deref()).await?,
+            };
             Ok((balances(page.items), page.next, page.closing))
         })
     }

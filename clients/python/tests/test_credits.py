@@ -50,3 +50,14 @@ def test_async_client_unblocks_and_lists_debts() -> None:
         assert [(one.key, one.balance) async for one in client.list_credits("wallet", below=0)] == [("shop", -4)]
 
     asyncio.run(run())
+
+
+def test_partial_void_shows_in_the_lots_and_a_debt_in_the_usage() -> None:
+    client = FakeCluster(WALLET).client(timeout=20)
+    client.add_credits("wallet", "acme", 100, id="pack")
+    assert [client.void_credits("wallet", "acme", id="pack", units=40).units for _ in range(2)] == [40, 0]
+    client.adjust("wallet", "acme", 70)
+    assert client.usage("wallet", "acme")[0].owed == 10
+    ((lot,),) = [key.lots for key in client.list_credits("wallet", lots=True)]
+    assert (lot.spent, lot.lost, lot.left, lot.void_units, lot.added_at is None) == (60, 40, 0, 40, False)
+    assert client.adjust("wallet", "acme", -99).given_back == 70

@@ -42,10 +42,10 @@ impl<R: Row> Listing<R> {
         Listing { format, count: 0, omitted: 0, waiting: Vec::new() }
     }
 
-    /// Sets whether a table and CSV have the last column. After the first row, the columns stay as they are.
-    pub(crate) fn show_last_column(&mut self, is_shown: bool) {
+    /// Leaves the last `count` columns out of a table and CSV. After the first row, the columns stay as they are.
+    pub(crate) fn omit_last_columns(&mut self, count: usize) {
         if self.is_empty() {
-            self.omitted = usize::from(!is_shown);
+            self.omitted = count;
         }
     }
 
@@ -209,10 +209,10 @@ mod tests {
     #[test]
     fn last_column_is_chosen_before_the_first_row() {
         let mut listing = Listing::<UsageView>::new(Format::Csv);
-        assert_eq!(listing.header(), "key,plan,start,end,used,limit,from_credits\n");
-        listing.show_last_column(false);
+        assert_eq!(listing.header(), "key,plan,start,end,used,limit,from_credits,owed\n");
+        listing.omit_last_columns(2);
         listing.count = 1;
-        listing.show_last_column(true);
+        listing.omit_last_columns(1);
         assert_eq!(listing.header(), "key,plan,start,end,used,limit\n");
     }
 

@@ -65,7 +65,9 @@ pub(crate) const KEPT_WINDOWS: usize = 400;
 /// The number of totals from which a page of a listing takes no further key.
 pub(crate) const TOTALS_PER_PAGE: usize = 5_000;
 /// The number of live lots with units from which a key gets no more.
-pub(crate) const LIVE_LOTS: usize = 64;
+pub(crate) const LIVE_LOTS: usize = 1_024;
+/// The same below shard version 7.
+pub(crate) const LIVE_LOTS_AT_VERSION_6: usize = 64;
 /// The maximum number of IDs of lots that a key keeps.
 pub(crate) const LOT_IDS: usize = 4_096;
 /// The maximum length of a lot's ID.

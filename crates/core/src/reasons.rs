@@ -101,10 +101,16 @@ pub(crate) const NO_CREDITS: &str = "the policy has no credits; set credits = tr
 pub(crate) const LOT_ID: &str = "the ID of a lot must have 1 to 256 bytes, and its key at most 1024";
 /// A lot's units are out of range.
 pub(crate) const LOT_UNITS: &str = "a lot must have 1 to 10^12 units; to take credits away, void their lot";
+/// The units of a partial void are out of range, or come with an add.
+pub(crate) const VOID_UNITS: &str =
+    "a partial void takes back 1 to 10^12 units, and adds none; leave them out to void the whole lot";
 /// A lot's ID is repeated with other units.
 pub(crate) const LOT_REUSED: &str = "the key already has a lot with this ID and other units; use a new ID for each lot";
 /// A key has the most live lots with units.
 pub(crate) const TOO_MANY_LOTS: &str =
+    "the key has 1024 lots with units left, which is the maximum; add this one when one is spent, or void some";
+/// The same below shard version 7.
+pub(crate) const TOO_MANY_LOTS_AT_VERSION_6: &str =
     "the key has 64 lots with units left, which is the maximum; add this one when one is spent, or void some";
 /// A key has the most IDs of lots.
 pub(crate) const TOO_MANY_LOT_IDS: &str = "the key has 4096 IDs of lots, which is the maximum; an ID is kept until 40 days \

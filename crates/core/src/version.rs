@@ -55,6 +55,12 @@ impl ShardVersion {
     pub const ROLLBACKS: ShardVersion = ShardVersion(7);
     /// The first version in which the record of a request ID knows the attempts that hold its grant.
     pub const HOLDERS: ShardVersion = ShardVersion(7);
+    /// The first version with partial voids, 1,024 live lots, and wallets that know the order of their charges.
+    pub const PARTIAL_VOIDS: ShardVersion = ShardVersion(7);
+    /// The first version in which a negative adjustment states what it gave back.
+    pub(crate) const STATED_RETURNS: ShardVersion = ShardVersion(7);
+    /// The first version in which totals that only `keep_usage` keeps give way to a key's next one.
+    pub(crate) const YIELDING_TOTALS: ShardVersion = ShardVersion(7);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(7);
 

@@ -8,6 +8,7 @@
 #![allow(missing_docs, reason = "gungraun generates the entry points")]
 
 use std::hint::black_box;
+use std::iter::repeat_n;
 use std::num::NonZeroU32;
 use std::process::{Command, ExitCode, Stdio};
 
@@ -39,6 +40,14 @@ fn filled_shard(policy: &'static str, keys: u64) -> Ready<(Load, &'static str)> 
 
 fn filled_shard_with_session(policy: &'static str, keys: u64) -> Ready<(Load, &'static str)> {
     ready((Load::new(policy, keys).with_session(), policy), keys)
+}
+
+/// Returns one key that has `spent` empty lots, and then `live` ones.
+fn filled_wallet(spent: usize, live: usize) -> Ready<Load> {
+    let (mut load, text) = (Load::with_credits(), keys::text(0));
+    load.add_lots_to(&text, repeat_n(1, spent).chain(repeat_n(1_000_000, live)));
+    assert_eq!(load.check_recorded(&vec![text.clone(); spent + 2]), spent + 2);
+    Ready { limiter: load, texts: vec![text; CHECKS] }
 }
 
 fn filled_governor(keys: u64) -> Ready<DefaultKeyedRateLimiter<String>> {
@@ -76,6 +85,16 @@ fn in_core(mut ready: Ready<(Load, &'static str)>) -> Ready<(Load, &'static str)
 }
 
 #[library_benchmark]
+#[bench::one_lot(args = (0, 1), setup = filled_wallet)]
+#[bench::live_lots_1k(args = (0, 1_000), setup = filled_wallet)]
+#[bench::spent_lots_1k(args = (999, 1), setup = filled_wallet)]
+fn in_wallet(mut ready: Ready<Load>) -> Ready<Load> {
+    let granted: usize = ready.texts.chunks(BATCH).map(|texts| ready.limiter.check_recorded(texts)).sum();
+    assert_eq!(black_box(granted), CHECKS);
+    ready
+}
+
+#[library_benchmark]
 #[bench::governor_100k(args = (100_000), setup = filled_governor)]
 fn in_governor(ready: Ready<DefaultKeyedRateLimiter<String>>) -> Ready<DefaultKeyedRateLimiter<String>> {
     let granted = ready.texts.iter().filter(|text| ready.limiter.check_key(text).is_ok()).count();
@@ -100,7 +119,7 @@ fn many_keys(mut ready: Ready<(Load, &'static str)>) -> Ready<(Load, &'static st
     ready
 }
 
-library_benchmark_group!(name = checks, benchmarks = [in_core, in_governor, in_hash_map]);
+library_benchmark_group!(name = checks, benchmarks = [in_core, in_wallet, in_governor, in_hash_map]);
 library_benchmark_group!(name = long, benchmarks = [many_keys]);
 
 mod usual {

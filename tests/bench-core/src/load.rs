@@ -128,6 +128,14 @@ impl Load {
         self.apply((0..).zip(texts.iter().map(add)).collect());
     }
 
+    /// Gives one key a lot for each of `sizes`.
+    pub fn add_lots_to(&mut self, text: &str, sizes: impl Iterator<Item = u64>) {
+        for (number, units) in sizes.enumerate() {
+            let change = CreditChange::add(text, format!("payment-{number:08}"), units);
+            self.apply([(0, ShardCommand::credit(CREDITED, self.credited_key(text), change))].into_iter().collect());
+        }
+    }
+
     /// Like [`check`](Self::check), under the policy with credits.
     pub fn check_recorded(&mut self, texts: &[String]) -> usize {
         let check = |text: &String| {

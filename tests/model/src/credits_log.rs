@@ -69,3 +69,25 @@ pub fn credits_log() -> (Vec<ShardEntry>, Shard) {
     let shard = replayed(&log);
     (log, shard)
 }
+
+/// Returns [`credits_log`] continued at version 7, and the shard that has applied it.
+///
+/// Key 0 gets a new lot, a partial void that still lacks units, and one of a lot that has not arrived. The wallet of key 1
+/// stays as version 6 has left it.
+pub fn lots_log() -> (Vec<ShardEntry>, Shard) {
+    let (version, policy, key) = (ShardVersion::PARTIAL_VOIDS, PolicyId(1), subject::fingerprint(0, 0));
+    let adjust = |units| ShardCommand::Adjust { policy, key, units, window: None };
+    let credit = |change| ShardCommand::credit(policy, key, change);
+    let commands = [
+        credit(CreditChange::add(subject::key_text(0), "pack", 40)),
+        credit(CreditChange::partial_void(subject::key_text(0), "order", 90)),
+        credit(CreditChange::partial_void(subject::key_text(0), "awaited", 3)),
+        adjust(6),
+        adjust(-2),
+    ];
+    let mut log = credits_log().0;
+    log.push(ShardEntry::Upgrade(version));
+    log.extend(commands.map(|command| ShardEntry::batch(version, Stamp(5 * DAY_US + 1), [CommandList::of([command])])));
+    let shard = replayed(&log);
+    (log, shard)
+}

@@ -46,7 +46,7 @@ mod windows;
 pub use billing_log::billing_log;
 pub use calendar::{Calendar, ZONES};
 pub use charge::Charge;
-pub use credits_log::credits_log;
+pub use credits_log::{credits_log, lots_log};
 pub use escrow::Escrow;
 pub use key::Key;
 pub use limiter::Limiter;

@@ -5,13 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::{CreditChange, Credited, DenialReason, Expiry, Floor, Mode, Override, PolicyDef, ScheduledChange};
+use quorate_core::{
+    CreditChange, Credited, DenialReason, Expiry, Floor, Mode, Override, PolicyDef, ScheduledChange, ShardVersion,
+};
 
 use crate::charge::Charge;
 use crate::key::Key;
 use crate::numbers::Time;
 use crate::rule::Rule;
-use crate::wallet::Wallet;
+use crate::wallet::{Moment, Wallet};
 
 const FINAL_TOTALS: usize = 3;
 const KEPT_TOTALS: usize = 400;
@@ -51,13 +53,22 @@ pub struct Meter {
     interim_charges: Vec<u64>,
     /// The ended totals with the IDs of their charges, oldest first.
     ended: Vec<(Total, Vec<u64>)>,
+    /// The numbers of the ended totals, by their ends.
+    numbers: BTreeMap<Time, u64>,
     /// The totals that were reset and would not be final yet: the ends of their windows, and the IDs of their charges.
     cleared: Vec<(Time, Vec<u64>)>,
     wallet: Wallet,
     /// The number of the running total.
     number: u64,
-    /// The number of the total of each charge that could take credits, by the charge's ID.
-    paid: BTreeMap<u64, u64>,
+    /// The number of the total and the moment of each charge that could take credits, by the charge's ID.
+    paid: BTreeMap<u64, (u64, Moment)>,
+}
+
+impl Total {
+    /// Returns the units that have not come from credits.
+    fn allowance(&self) -> u64 {
+        self.used as u64 - self.from_credits
+    }
 }
 
 impl Meter {
@@ -76,8 +87,20 @@ impl Meter {
             cleared,
             wallet,
             number: 0,
+            numbers: BTreeMap::new(),
             paid,
         }
+    }
+
+    /// Follows the rules for credits of a shard at `version`, instead of the newest.
+    pub fn set_version(&mut self, version: ShardVersion) {
+        self.wallet.set_version(version);
+    }
+
+    /// Returns what each of the [totals](Self::totals) still owes.
+    pub fn owed(&self) -> Vec<u64> {
+        let numbers = self.ended.iter().map(|(total, _)| self.numbers[&total.end]).chain([self.number]);
+        numbers.map(|number| self.wallet.owed(number)).collect()
     }
 
     /// Returns the key that decides checks.
@@ -174,7 +197,7 @@ impl Meter {
         let before = self.wallet.balance(self.now);
         credited.changed = match change.units {
             Some(units) => self.wallet.add(&change.id, units, expires)?,
-            None => self.wallet.void(&change.id),
+            None => self.wallet.void(&change.id, change.void_units),
         };
         credited.balance = self.wallet.balance(self.now);
         credited.units = credited.balance.abs_diff(before);
@@ -182,17 +205,18 @@ impl Meter {
     }
 
     /// Takes the credits for `units` that are about to be used.
-    fn take_credits(&mut self, units: u64) {
-        if self.takes_credits() {
-            self.wallet.take(self.number, units.saturating_sub(self.free_allowance()));
-        }
+    fn take_credits(&mut self, units: u64) -> Option<Moment> {
+        self.takes_credits().then(|| {
+            let allowance = units.min(self.free_allowance());
+            self.wallet.take(self.number, allowance, units - allowance)
+        })
     }
 
-    /// Undoes at most `units` of the credits of the total that has `charge`. Returns how many.
-    fn return_credits(&mut self, charge: &Charge, units: u64) -> u64 {
-        let Some(&total) = self.paid.get(&charge.id) else { return 0 };
+    /// Undoes at most `units` of the credits of the total that has `charge`, and `allowance` besides. Returns how many.
+    fn return_credits(&mut self, charge: &Charge, units: u64, allowance: u64) -> u64 {
+        let Some(&(total, charged)) = self.paid.get(&charge.id) else { return 0 };
         let before = self.wallet.spent(total);
-        self.wallet.give_back(total, units, charge.at);
+        self.wallet.give_back(total, units, charged, allowance);
         before - self.wallet.spent(total)
     }
 
@@ -241,6 +265,7 @@ impl Meter {
         let charges = std::mem::take(&mut self.charges);
         if self.running().used > 0 {
             self.ended.push((Total { end, ..self.running() }, charges));
+            self.numbers.insert(end, self.number);
         }
         self.number += 1;
     }
@@ -250,10 +275,9 @@ impl Meter {
         if self.key().mode(self.policy.mode) == Mode::Enforce && cost > self.remaining() {
             return None;
         }
-        if self.takes_credits() {
-            self.paid.insert(id, self.number);
+        if let Some(moment) = self.take_credits(cost) {
+            self.paid.insert(id, (self.number, moment));
         }
-        self.take_credits(cost);
         self.charges.push(id);
         self.interim_charges.push(id);
         self.keys().map(|key| key.charge(id, cost, expires)).last()
@@ -264,7 +288,8 @@ impl Meter {
         if units >= 0 {
             self.take_credits(units.unsigned_abs());
         } else if self.takes_credits() {
-            self.wallet.give_back(self.number, units.unsigned_abs(), self.now);
+            let (moment, allowance) = (self.wallet.next_moment(), self.running().allowance());
+            self.wallet.give_back(self.number, units.unsigned_abs(), moment, allowance);
         }
         self.keys().for_each(|key| assert!(key.adjust(units)));
         self.cover_credits();
@@ -286,17 +311,17 @@ impl Meter {
             {
                 interim.refund(&Charge { cost: units.unsigned_abs(), ..charge.clone() });
             }
-            self.return_credits(charge, units.unsigned_abs());
+            self.return_credits(charge, units.unsigned_abs(), self.running().allowance());
             self.billed.adjust(units);
             self.cover_credits();
             return true;
         }
         if self.cleared.iter().any(|(_, charges)| charges.contains(&charge.id)) {
-            return self.return_credits(charge, units.unsigned_abs()) > 0;
+            return self.return_credits(charge, units.unsigned_abs(), 0) > 0;
         }
         let closing = self.ended.iter().position(|(total, charges)| !total.is_final && charges.contains(&charge.id));
         let Some(closing) = closing else { return false };
-        let returned = self.return_credits(charge, units.unsigned_abs());
+        let returned = self.return_credits(charge, units.unsigned_abs(), self.ended[closing].0.allowance());
         let (total, _) = &mut self.ended[closing];
         total.from_credits -= returned;
         total.used = total.used.saturating_sub(units.unsigned_abs().into()).max(total.from_credits.into());

@@ -346,9 +346,13 @@ def add_credits(
     return self._connection.add_credits(policy, key, units, id, expires)
 
 
-def void_credits(self: BaseClient, policy: str, key: Key, *, id: Key) -> Call[Credited]:
-    """Ends a lot, so that what it has left is lost. If it has not been added yet, adding it will do nothing."""
-    return self._connection.void_credits(policy, key, id)
+def void_credits(self: BaseClient, policy: str, key: Key, *, id: Key, units: int | None = None) -> Call[Credited]:
+    """Ends a lot, so that what it has left is lost. If it has not been added yet, the void applies when it is.
+
+    With `units`, it takes back only that many, in all: the largest number received counts. That needs cluster
+    version 7.
+    """
+    return self._connection.void_credits(policy, key, id, units)
 
 
 def credits(self: BaseClient, policy: str, key: Key) -> Call[KeyCredits]:

@@ -69,9 +69,12 @@ class Client(BaseClient):
         """Yields the running or the `ended` windows of every key, a page at a time."""
         return Listing(partial(self._connection.billing().list_usage, policy, ended, over_percent, plan))
 
-    def list_credits(self, policy: str, *, below: int | None = None) -> Iterator[KeyCredits]:
-        """Yields the balances of the keys that have a lot or a debt, or only those `below` a number."""
-        return Listing(partial(self._connection.billing().list_credits, policy, below))
+    def list_credits(self, policy: str, *, below: int | None = None, lots: bool = False) -> Iterator[KeyCredits]:
+        """Yields the balances of the keys that have a lot or a debt, or only those `below` a number.
+
+        With `lots`, each key has its lots too. That needs cluster version 7.
+        """
+        return Listing(partial(self._connection.billing().list_credits, policy, below, lots))
 
     def close(self) -> None:
         """Returns unused leases, settles reservations without a handle, and disconnects, as the program's exit does."""
@@ -134,9 +137,12 @@ class AsyncClient(BaseClient):
         """Yields the running or the `ended` windows of every key, a page at a time."""
         return AsyncListing(partial(self._connection.billing().list_usage, policy, ended, over_percent, plan))
 
-    def list_credits(self, policy: str, *, below: int | None = None) -> AsyncIterator[KeyCredits]:
-        """Yields the balances of the keys that have a lot or a debt, or only those `below` a number."""
-        return AsyncListing(partial(self._connection.billing().list_credits, policy, below))
+    def list_credits(self, policy: str, *, below: int | None = None, lots: bool = False) -> AsyncIterator[KeyCredits]:
+        """Yields the balances of the keys that have a lot or a debt, or only those `below` a number.
+
+        With `lots`, each key has its lots too. That needs cluster version 7.
+        """
+        return AsyncListing(partial(self._connection.billing().list_credits, policy, below, lots))
 
     async def close(self) -> None:
         """Returns unused leases, settles reservations without a handle, and disconnects, as the program's exit does."""

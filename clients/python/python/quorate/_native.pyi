@@ -137,6 +137,9 @@ class Adjusted:
     def replayed(self) -> bool: ...
     @property
     def credits(self) -> int | None: ...
+    @property
+    def given_back(self) -> int | None:
+        """The units that a negative adjustment has given back. It is None below cluster version 7."""
 
 @final
 class Assignment:
@@ -224,6 +227,9 @@ class Usage:
     @property
     def from_credits(self) -> int | None:
         """Under a policy with credits, the part of `used` that has come from them, or is owed."""
+    @property
+    def owed(self) -> int | None:
+        """The part of `from_credits` that no lot has paid yet."""
 
 @final
 class Credited:
@@ -238,7 +244,7 @@ class Credited:
 
 @final
 class KeyCredits:
-    """A key's balance, which is negative under a debt, and its lots in spending order. A listing leaves those out."""
+    """A key's balance, which is negative under a debt, and its lots in spending order. A listing has those on request."""
 
     @property
     def key(self) -> str: ...
@@ -249,7 +255,7 @@ class KeyCredits:
 
 @final
 class CreditLot:
-    """Units that were bought or given once. `lost` counts those that its expiry or void has taken."""
+    """Units that were bought or given once. `lost` counts those that its expiry or voids have taken."""
 
     @property
     def id(self) -> str: ...
@@ -263,6 +269,14 @@ class CreditLot:
     def expires(self) -> datetime | None: ...
     @property
     def voided_at(self) -> datetime | None: ...
+    @property
+    def added_at(self) -> datetime | None:
+        """It is None if the lot was added below cluster version 7."""
+    @property
+    def spent(self) -> int: ...
+    @property
+    def void_units(self) -> int | None:
+        """The units of its largest partial void."""
 
 @final
 class Unblocked:
@@ -464,7 +478,7 @@ class Billing:
     def usage(self, policy: str, key: Key) -> Call[list[Usage]]: ...
     def credits(self, policy: str, key: Key) -> Call[KeyCredits]: ...
     def list_credits(
-        self, policy: str, below: int | None, page: str | None
+        self, policy: str, below: int | None, lots: bool, page: str | None
     ) -> Call[tuple[list[KeyCredits], str | None, int]]: ...
     def plans(self) -> Call[list[Plan]]: ...
     def members(self, plan: str | None, page: str | None) -> Call[tuple[list[Assignment], str | None, int]]: ...
@@ -529,7 +543,7 @@ class Connection:
     def reset(self, policy: str, key: Key, timeout: Seconds | None) -> Call[bool | None]: ...
     def reset_outcome(self, policy: str, key: Key, timeout: Seconds | None) -> Call[ResetOutcome]: ...
     def add_credits(self, policy: str, key: Key, units: int, id: Key, expires: Instant | None) -> Call[Credited]: ...
-    def void_credits(self, policy: str, key: Key, id: Key) -> Call[Credited]: ...
+    def void_credits(self, policy: str, key: Key, id: Key, units: int | None) -> Call[Credited]: ...
     def unblock(self, policy: str, key: Key) -> Call[Unblocked]: ...
     def set_override(self, policy: str, key: Key, fields: Mapping[str, object]) -> Call[PlanWarning | None]: ...
     def remove_override(self, policy: str, key: Key) -> Call[bool]: ...

@@ -50,6 +50,9 @@ pub async fn run(global: &Global, args: AdjustArgs) -> Outcome {
     let key = Box::pin(connect::counted_key(global, Some(&policy), key)).await;
     let before = if units < 0 { connect::key_report(global, &policy, &key).await } else { None };
     let mut adjusted = connect::adjust(global, &policy, &key, units, request.into_id()).await?;
+    if let Some(warning) = adjusted.warning() {
+        crate::output::note(&format!("quorate: warning: {warning}"));
+    }
     if adjusted.replayed {
         // The key's present state says nothing about the earlier adjustment.
         return show(global.output, &adjusted).map(|()| Code::Ok);

@@ -16,7 +16,7 @@ use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::names::{NodeName, cluster, group};
 use crate::output::{note, show};
-use crate::views::capacity::{CapacityView, HealthWithCapacity};
+use crate::views::capacity::{CapacityView, HealthWithCapacity, kept_totals};
 use crate::views::cluster::{InitView, StatusView};
 use crate::views::health::HealthView;
 use crate::views::shard::{LeaderView, TimeAdvanceView};
@@ -154,7 +154,12 @@ async fn status(global: &Global) -> Outcome {
 
 async fn health(global: &Global, args: HealthArgs) -> Outcome {
     let cluster = connect::admin(global)?.status().await?;
-    let capacity = args.capacity.then(|| CapacityView::from(&cluster));
+    let mut capacity = None;
+    if args.capacity {
+        // Health must answer even if the policies cannot be read.
+        let policies = connect::admin(global)?.policies().list().await;
+        capacity = Some(CapacityView::new(&cluster, policies.map_or(0, |policies| kept_totals(policies.iter()))));
+    }
     let status = StatusView::from(cluster.clone());
     let (mut view, mut probe_failure) = (HealthView::from(&status), None);
     if args.probe && status.in_cluster {

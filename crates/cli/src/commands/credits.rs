@@ -1,7 +1,7 @@
 //! `quorate credits`: adds and voids lots of prepaid units, and lists balances.
 
 use clap::Subcommand;
-use quorate_client::admin::{CreditChange, Expiry};
+use quorate_client::admin::{CreditChange, Expiry, KeyCredits};
 use quorate_core::text::number::parse_whole;
 
 use super::adjust::parse_units;
@@ -10,9 +10,9 @@ use crate::assignments::times::parse_when;
 use crate::connect;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
-use crate::listing::Listing;
+use crate::listing::{Listing, Row};
 use crate::output::{Format, note, show};
-use crate::views::credits::{BalanceView, CreditedView, LotView, WalletView};
+use crate::views::credits::{BalanceView, CreditedView, KeyLotView, LotView, WalletView};
 
 /// The subcommands of `credits`.
 #[derive(Debug, Subcommand)]
@@ -35,7 +35,7 @@ pub enum CreditsCommand {
         #[arg(long, value_name = "WHEN", value_parser = parse_expiry)]
         expires: Option<Expiry>,
     },
-    /// End a lot, and take away the units that it has left
+    /// End a lot, and take away the units that it has left; or take back only some
     #[non_exhaustive]
     Void {
         /// Name of a policy with credits
@@ -45,6 +45,9 @@ pub enum CreditsCommand {
         /// ID of the lot; if it has not been added yet, adding it will do nothing
         #[arg(long)]
         id: String,
+        /// Take back only this many of the lot's units, in all: the largest number given counts
+        #[arg(long, value_parser = parse_whole, allow_negative_numbers = true)]
+        units: Option<u64>,
     },
     /// Show a key's balance, and its lots in spending order
     #[non_exhaustive]
@@ -63,6 +66,9 @@ pub enum CreditsCommand {
         /// List only balances below this; 0 lists the debts
         #[arg(long, value_name = "UNITS", value_parser = parse_units, allow_hyphen_values = true)]
         below: Option<i64>,
+        /// List each lot instead: when it was added, and its units that are spent, lost and left
+        #[arg(long)]
+        lots: bool,
     },
 }
 
@@ -76,9 +82,16 @@ pub(super) async fn run(global: &Global, command: CreditsCommand) -> Outcome {
             let lot = CreditChange::add(key, id, units).expires(expires.unwrap_or_default());
             send(global, policy, lot).await
         }
-        CreditsCommand::Void { policy, key, id } => send(global, policy, CreditChange::void(key, id)).await,
+        CreditsCommand::Void { policy, key, id, units } => {
+            let mut void = CreditChange::void(key, id);
+            void.void_units = units;
+            send(global, policy, void).await
+        }
         CreditsCommand::Get { policy, key } => get(global, policy, &key).await,
-        CreditsCommand::Ls { policy, below } => list(global, &policy, below).await,
+        CreditsCommand::Ls { policy, below, lots: true } => list(global, &policy, below, true, KeyLotView::all).await,
+        CreditsCommand::Ls { policy, below, lots: false } => {
+            list(global, &policy, below, false, |key| vec![BalanceView::from(key)]).await
+        }
     }
 }
 
@@ -115,14 +128,23 @@ async fn get(global: &Global, policy: String, key: &str) -> Outcome {
     Ok(Code::Ok)
 }
 
-async fn list(global: &Global, policy: &str, below: Option<i64>) -> Outcome {
+async fn list<R: Row>(
+    global: &Global,
+    policy: &str,
+    below: Option<i64>,
+    with_lots: bool,
+    rows: fn(KeyCredits) -> Vec<R>,
+) -> Outcome {
     let admin = connect::admin(global)?;
-    let mut listing = Listing::<BalanceView>::new(global.output);
+    let mut listing = Listing::new(global.output);
     let mut next: Option<String> = None;
     loop {
-        let page =
-            admin.credits_list(policy, below, next.as_deref()).await.map_err(|error| listing.interrupted(error))?;
-        listing.add(page.items.into_iter().map(BalanceView::from))?;
+        let page = match with_lots {
+            true => admin.credits_list_lots(policy, below, next.as_deref()).await,
+            false => admin.credits_list(policy, below, next.as_deref()).await,
+        };
+        let page = page.map_err(|error| listing.interrupted(error))?;
+        listing.add(page.items.into_iter().flat_map(rows))?;
         next = page.next;
         if next.is_none() {
             break;

@@ -32,6 +32,9 @@ pub enum UsageCommand {
         /// List only the usage under this plan
         #[arg(long, value_name = "NAME")]
         plan: Option<String>,
+        /// Add the column `owed`: the part of `from_credits` that no lot has paid yet
+        #[arg(long)]
+        owed: bool,
     },
     /// Show one key's ended and closing windows, and its running one
     #[non_exhaustive]
@@ -40,6 +43,9 @@ pub enum UsageCommand {
         policy: String,
         /// Key whose usage to show
         key: String,
+        /// Add the column `owed`: the part of `from_credits` that no lot has paid yet
+        #[arg(long)]
+        owed: bool,
     },
 }
 
@@ -58,19 +64,22 @@ const CLOSING: &str = "their totals are final once the policy's final_after has 
 const INCOMPLETE: &str = "quorate: warning: the cluster was restored from a backup, so some totals may be incomplete \
     (`?` in the table, `incomplete` in JSON) and keys may be missing; see `quorate audit --action cluster.restore`";
 
-fn has_credits(windows: &[KeyUsage]) -> bool {
-    windows.iter().any(|window| window.from_credits.is_some())
+/// Returns how many of the columns `from_credits` and `owed` are left out, from the end.
+fn omitted_columns(windows: &[KeyUsage], shows_owed: bool) -> usize {
+    let has_credits = windows.iter().any(|window| window.from_credits.is_some());
+    if shows_owed { 0 } else { 1 + usize::from(!has_credits) }
 }
 
 pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
     let (admin, mut listing) = (connect::admin(global)?, Listing::<UsageView>::new(global.output));
+    let shows_owed = matches!(command, UsageCommand::Ls { owed: true, .. } | UsageCommand::Get { owed: true, .. });
     let (query, mut next) = match command {
-        UsageCommand::Get { policy, key } => {
+        UsageCommand::Get { policy, key, .. } => {
             connect::validate_key(&policy, &key)?;
             let windows = admin.usage_get(&policy, &key).await?;
             let is_incomplete = windows.iter().any(|window| window.incomplete);
             let closing = windows.iter().filter(|window| window.closing).count() as u64;
-            listing.show_last_column(has_credits(&windows));
+            listing.omit_last_columns(omitted_columns(&windows, shows_owed));
             listing.add(windows.into_iter().map(UsageView::from))?;
             listing.finish()?;
             if is_incomplete {
@@ -84,7 +93,7 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
             }
             return Ok(Code::Ok);
         }
-        UsageCommand::Ls { policy, over, ended, plan } => {
+        UsageCommand::Ls { policy, over, ended, plan, .. } => {
             let mut query = UsageQuery::new(policy);
             (query.over, query.ended, query.plan) = (over, ended, plan);
             (query, None)
@@ -96,7 +105,7 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
         let page = admin.usage_list(&query, next.as_deref()).await.map_err(|error| listing.interrupted(error))?;
         closing += page.closing;
         is_incomplete |= page.items.iter().any(|window| window.incomplete);
-        listing.show_last_column(has_credits(&page.items));
+        listing.omit_last_columns(omitted_columns(&page.items, shows_owed));
         listing.add(page.items.into_iter().map(UsageView::from))?;
         next = page.next;
         if next.is_none() {
@@ -106,7 +115,7 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
     if listing.is_empty() && global.output == Format::Csv {
         // The header must not depend on the rows. The billing role cannot read policies, but any key has a running window.
         let windows = admin.usage_get(&query.policy, "-").await.unwrap_or_default();
-        listing.show_last_column(has_credits(&windows));
+        listing.omit_last_columns(omitted_columns(&windows, shows_owed));
     }
     let is_empty = listing.finish_with(&[("closing", closing)])? == 0;
     if closing > 0 {

@@ -71,6 +71,7 @@ pub(crate) async fn adjust(
         used: (is_limited && !has_caller_limit).then_some(after.used),
         replayed: after.replayed,
         credits: after.credits,
+        given_back: after.given_back,
     })
 }
 

@@ -4,7 +4,7 @@
 //! sets it. `docs/operations/sizing.md` has the same arithmetic.
 
 use quorate_client::admin::{BudgetStatus, ClusterStatus, MemoryBudget, ShardStatus};
-use quorate_core::{Budget, ShardVersion, caps};
+use quorate_core::{AlgorithmDef, Budget, PolicyDef, ShardVersion, caps};
 use serde::Serialize;
 
 use crate::human::{bytes, count};
@@ -19,6 +19,10 @@ const HANDLE_BYTES: f64 = 72.0;
 const KEY_BYTES: f64 = 75.0;
 /// The recorded usage and the assignment of a key that is as long as a UUID.
 const CUSTOMER_BYTES: f64 = (448.0 + 36.0) + (144.0 + 36.0);
+/// The size of each total beyond the four that those bytes include.
+const TOTAL_BYTES: f64 = 112.0;
+const INCLUDED_TOTALS: u64 = 4;
+const MAX_KEPT_TOTALS: u64 = 400;
 const RECORD_SECONDS: f64 = caps::IDEMPOTENCY_TTL.0 as f64 / 1e6;
 /// An answer on another shard outlives its claim by a minute.
 const CLAIMED_RECORD_SECONDS: f64 = RECORD_SECONDS + 60.0;
@@ -57,6 +61,23 @@ pub(crate) struct Loads {
     hour_reservations_per_second: u64,
     keys: u64,
     customers: u64,
+    /// The totals that each of those customers keeps, if `keep_usage` makes that more than usual.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    totals_per_customer: Option<u64>,
+}
+
+/// Returns the most totals that `keep_usage` keeps of one key under any of `policies`.
+pub(crate) fn kept_totals<'a>(policies: impl Iterator<Item = &'a PolicyDef>) -> u64 {
+    let kept = |policy: &PolicyDef| {
+        let own = match policy.algorithm {
+            AlgorithmDef::FixedWindow { window, .. } | AlgorithmDef::FirstUseWindow { window, .. } => Some(window),
+            AlgorithmDef::CalendarWindow { nominal_window, .. } => Some(nominal_window),
+            _ => None,
+        };
+        let shortest = policy.plans.iter().filter_map(|plan| plan.numbers.window).chain(own).min()?;
+        Some(policy.keep_usage?.0.unsigned_abs().div_ceil(shortest.0.unsigned_abs().max(1)).min(MAX_KEPT_TOTALS))
+    };
+    policies.filter_map(kept).max().unwrap_or(0)
 }
 
 /// The use of each budget by all owners: a number of keys, and otherwise bytes.
@@ -79,7 +100,7 @@ fn ring_share(shard: &ShardStatus) -> f64 {
 }
 
 impl Loads {
-    fn of(shards: &[ShardStatus]) -> Loads {
+    fn of(shards: &[ShardStatus], kept_totals: u64) -> Loads {
         let most = |budget| {
             let in_cluster = |shard: &ShardStatus| {
                 let ceiling = reports(shard, budget).map(|status| status.ceiling).min().unwrap_or_default();
@@ -94,13 +115,15 @@ impl Loads {
         let direct = ANSWER_BYTES * RECORD_SECONDS;
         let claimed = CLAIM_BYTES * RECORD_SECONDS + ANSWER_BYTES * CLAIMED_RECORD_SECONDS;
         // A customer uses two budgets, which come from the same pool.
-        let customers_in_pool = keys * KEY_BYTES / (KEY_BYTES + CUSTOMER_BYTES);
+        let customer_bytes = CUSTOMER_BYTES + TOTAL_BYTES * kept_totals.saturating_sub(INCLUDED_TOTALS) as f64;
+        let customers_in_pool = keys * KEY_BYTES / (KEY_BYTES + customer_bytes);
         Loads {
             request_ids_per_second: (record_bytes / direct) as u64,
             idempotency_keys_per_second: (record_bytes / (same_shard * direct + (1.0 - same_shard) * claimed)) as u64,
             hour_reservations_per_second: (most(MemoryBudget::Handles) / (HANDLE_BYTES * RESERVATION_SECONDS)) as u64,
             keys: keys as u64,
-            customers: customers_in_pool.min(most(MemoryBudget::Bytes) / CUSTOMER_BYTES) as u64,
+            customers: customers_in_pool.min(most(MemoryBudget::Bytes) / customer_bytes) as u64,
+            totals_per_customer: (kept_totals > INCLUDED_TOTALS).then_some(kept_totals),
         }
     }
 }
@@ -140,8 +163,9 @@ impl Held {
     }
 }
 
-impl From<&ClusterStatus> for CapacityView {
-    fn from(status: &ClusterStatus) -> Self {
+impl CapacityView {
+    /// Computes the capacity for customers that each have [`kept_totals`].
+    pub(crate) fn new(status: &ClusterStatus, kept_totals: u64) -> Self {
         let shards = &status.shards;
         let needed = ShardVersion::REQUEST_IDS.get();
         let unknown = if shards.is_empty() {
@@ -156,7 +180,11 @@ impl From<&ClusterStatus> for CapacityView {
             format!("no replica of shard {} reports its memory; retry once the shard is serving", shard.id.0)
         } else {
             let limited_by = Bottleneck::of(shards);
-            return CapacityView::Known { sustains: Loads::of(shards), held: Held::of(shards), limited_by };
+            return CapacityView::Known {
+                sustains: Loads::of(shards, kept_totals),
+                held: Held::of(shards),
+                limited_by,
+            };
         };
         CapacityView::Unknown { unknown }
     }
@@ -169,12 +197,16 @@ impl View for HealthWithCapacity {
             CapacityView::Known { sustains, held, limited_by } => (sustains, held, limited_by.advice()),
             CapacityView::Unknown { unknown } => return format!("{health}\nthe capacity is unknown: {unknown}\n"),
         };
+        let customers = match sustains.totals_per_customer {
+            Some(totals) => format!("customers with a plan and {totals} kept totals"),
+            None => "customers with a plan and recorded usage".to_owned(),
+        };
         let loads = [
             ("checks/s with a request ID, kept for 10 minutes", sustains.request_ids_per_second),
             ("checks/s with an Idempotency-Key", sustains.idempotency_keys_per_second),
             ("one-hour reservations/s, settled promptly", sustains.hour_reservations_per_second),
             ("plain keys", sustains.keys),
-            ("customers with a plan and recorded usage", sustains.customers),
+            (customers.as_str(), sustains.customers),
         ];
         let budgets = [
             ("keys", count(held.keys)),
@@ -217,7 +249,7 @@ mod tests {
             shard.last = shard.first + u64::MAX / 3 - 1;
         }
         let health = HealthView { healthy: true, ..HealthView::default() };
-        HealthWithCapacity { health, capacity: CapacityView::from(&status) }
+        HealthWithCapacity { health, capacity: CapacityView::new(&status, 0) }
     }
 
     #[test]
@@ -279,6 +311,22 @@ handles                                  216 B
         };
         assert_eq!(limited_by, Bottleneck::Memory);
         assert_eq!((sustains.request_ids_per_second, sustains.customers, sustains.keys), (6_483, 539_027, 9_942_051));
+    }
+
+    #[test]
+    fn kept_totals_count_against_the_customers() {
+        let kept = |window: &str, keep: &str| {
+            let text = format!(
+                "[[policy]]\nname = 'p'\nalgorithm = 'fixed_window'\nlimit = 1\nrecord_usage = true\n{window}\n{keep}"
+            );
+            kept_totals(quorate_core::policy::file::parse_file(&text, "test").unwrap().defs.iter())
+        };
+        assert_eq!(kept("calendar = 'day'", "keep_usage = '90d'"), 90);
+        assert_eq!([kept("window = '1s'", "keep_usage = '1d'"), kept("window = '1s'", "")], [400, 0]);
+        let mut shards = ClusterStatus::from_proto(cluster()).shards;
+        shards.truncate(1);
+        (shards[0].first, shards[0].last) = (0, u64::MAX);
+        assert_eq!([0, 4, 90].map(|kept| Loads::of(&shards, kept).customers), [336_334, 336_334, 23_174]);
     }
 
     #[test]

@@ -24,19 +24,23 @@ pub(crate) struct CreditedView {
     balance: i64,
     #[serde(skip)]
     is_add: bool,
+    /// The units of a partial void.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    void_units: Option<u64>,
 }
 
 impl CreditedView {
     pub(crate) fn new(policy: String, change: CreditChange, credited: Credited) -> Self {
         let Credited { changed, units, balance, .. } = credited;
-        CreditedView { policy, is_add: change.units.is_some(), key: change.key, id: change.id, changed, units, balance }
+        let CreditChange { key, id, void_units, .. } = change;
+        CreditedView { policy, is_add: change.units.is_some(), key, id, changed, units, balance, void_units }
     }
 
     /// Returns the warning for a change that was recorded, but has not moved the balance.
     pub(crate) fn warning(&self) -> Option<&'static str> {
         (self.changed && self.units == 0).then_some(match self.is_add {
             true => {
-                "the lot had already expired, so its units are lost; add them with a later --expires and a new --id"
+                "the lot had already expired or been voided, so its units are lost; add them with a later --expires and a new --id"
             }
             false => "the lot was spent, or the key had none with this ID; `quorate credits get` lists its lots",
         })
@@ -46,7 +50,12 @@ impl CreditedView {
 impl View for CreditedView {
     fn table(&self) -> String {
         let (id, units) = (&self.id, count(self.units));
+        let in_all = self.void_units.map(count);
         let outcome = match (self.is_add, self.changed) {
+            (_, true) if let Some(in_all) = in_all => format!("took {units} from lot {id}, of {in_all} to void in all"),
+            (_, false) if let Some(in_all) = in_all => {
+                format!("{in_all} or more of lot {id} were already voided, so nothing changed")
+            }
             (true, true) => format!("added {units} as lot {id}"),
             (true, false) => format!("lot {id} was already added or voided, so nothing changed"),
             (false, true) => format!("voided lot {id}, which had {units} left"),
@@ -92,11 +101,17 @@ pub(crate) struct LotView {
     lost: u64,
     expires: Option<String>,
     voided_at: Option<String>,
+    added_at: Option<String>,
+    spent: u64,
+    void_units: Option<u64>,
 }
 
 impl From<CreditLot> for LotView {
-    fn from(CreditLot { id, units, left, lost, expires, voided_at, .. }: CreditLot) -> Self {
-        LotView { id, units, left, lost, expires: expires.map(time), voided_at: voided_at.map(time) }
+    fn from(lot: CreditLot) -> Self {
+        let spent = lot.spent();
+        let [expires, voided_at, added_at] = [lot.expires, lot.voided_at, lot.added_at].map(|at| at.map(time));
+        let CreditLot { id, units, left, lost, void_units, .. } = lot;
+        LotView { id, units, left, lost, expires, voided_at, added_at, spent, void_units }
     }
 }
 
@@ -120,6 +135,55 @@ impl Row for LotView {
     /// Keeps the spending order.
     fn order(&self, _: &Self) -> Ordering {
         Ordering::Equal
+    }
+}
+
+/// One lot of `credits ls --lots`.
+#[derive(Debug, Serialize)]
+pub(crate) struct KeyLotView {
+    key: String,
+    #[serde(flatten)]
+    lot: LotView,
+}
+
+impl KeyLotView {
+    pub(crate) fn all(KeyCredits { key, lots, .. }: KeyCredits) -> Vec<KeyLotView> {
+        lots.into_iter().map(|lot| KeyLotView { key: key.clone(), lot: lot.into() }).collect()
+    }
+
+    fn row(
+        &self,
+        text: fn(&str) -> String,
+        number: fn(u64) -> String,
+        optional: fn(Option<String>) -> String,
+    ) -> Vec<String> {
+        let lot = &self.lot;
+        let mut row = vec![text(&self.key), text(&lot.id), optional(lot.added_at.clone())];
+        row.extend([lot.units, lot.spent, lot.lost, lot.left].map(number));
+        row.extend([lot.expires.clone(), lot.voided_at.clone(), lot.void_units.map(number)].map(optional));
+        row
+    }
+}
+
+impl Row for KeyLotView {
+    const NAME: &str = "lots";
+    const FIELDS: &[&str] =
+        &["key", "id", "added_at", "units", "spent", "lost", "left", "expires", "voided_at", "void_units"];
+    const COLUMNS: &[&str] =
+        &["KEY", "ID", "ADDED", "UNITS", "SPENT", "LOST", "LEFT", "EXPIRES", "VOIDED", "VOID UNITS"];
+    const NUMBERS: &[&str] = &["UNITS", "SPENT", "LOST", "LEFT", "VOID UNITS"];
+
+    fn fields(&self) -> Vec<String> {
+        self.row(guarded, |number| number.to_string(), Option::unwrap_or_default)
+    }
+
+    fn cells(&self) -> Vec<String> {
+        self.row(str::to_owned, count, or_dash)
+    }
+
+    /// Keeps each key's spending order.
+    fn order(&self, other: &Self) -> Ordering {
+        self.key.cmp(&other.key)
     }
 }
 
@@ -161,7 +225,7 @@ mod tests {
 
     fn added(changed: bool, units: u64) -> CreditedView {
         let (policy, key, id) = ("api".into(), "acme".into(), "a\nb".into());
-        CreditedView { policy, key, id, changed, units, balance: -1_500, is_add: true }
+        CreditedView { policy, key, id, changed, units, balance: -1_500, is_add: true, void_units: None }
     }
 
     #[test]
@@ -179,7 +243,10 @@ mod tests {
     #[test]
     fn csv_guards_text_and_keeps_a_debt_a_number() {
         assert_eq!(BalanceView { key: "=1".into(), balance: -1_500 }.fields(), ["'=1", "-1500"]);
-        let lot = LotView { id: "007".into(), units: 9, left: 4, lost: 0, expires: None, voided_at: None };
-        assert_eq!(lot.fields(), ["'007", "9", "4", "0", "", ""]);
+        let mut lot = CreditLot::default();
+        (lot.id, lot.units, lot.left, lot.lost, lot.void_units) = ("007".into(), 9, 4, 2, Some(2));
+        let lot = LotView::from(lot);
+        assert_eq!(lot.fields(), ["'007", "9", "4", "2", "", ""]);
+        assert_eq!(KeyLotView { key: "=1".into(), lot }.fields(), ["'=1", "'007", "", "9", "3", "2", "4", "", "", "2"]);
     }
 }

@@ -125,6 +125,21 @@ pub(crate) struct AdjustView {
     /// The key's balance, under a policy with credits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) credits: Option<i64>,
+    /// The units that a negative adjustment has given back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) given_back: Option<u64>,
+}
+
+impl AdjustView {
+    /// Returns the warning for a negative adjustment that has given back less than it asked for.
+    pub(crate) fn warning(&self) -> Option<String> {
+        let given_back = self.given_back.filter(|units| *units < self.units.unsigned_abs())?;
+        let remedy = if self.credits.is_some() { "; to return the rest, run `quorate credits add`" } else { "" };
+        Some(format!(
+            "gave back only {}, because the key had no more usage that still counts{remedy}",
+            count(given_back)
+        ))
+    }
 }
 
 impl View for AdjustView {

@@ -315,11 +315,26 @@ pub(crate) struct UsageView {
     /// The part of `used` that credits have paid for, or that is owed. Only a policy with credits has this column.
     #[serde(skip_serializing_if = "Option::is_none")]
     from_credits: Option<u64>,
+    /// The part of `from_credits` that no lot has paid yet. Only `--owed` shows this column.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    owed: Option<u64>,
 }
 
 impl From<KeyUsage> for UsageView {
-    fn from(KeyUsage { key, plan, start, end, used, limit, incomplete, closing, from_credits, .. }: KeyUsage) -> Self {
-        UsageView { key, plan, start: time(start), end: time(end), used, limit, incomplete, closing, from_credits }
+    fn from(usage: KeyUsage) -> Self {
+        let KeyUsage { key, plan, start, end, used, limit, incomplete, closing, from_credits, owed, .. } = usage;
+        UsageView {
+            key,
+            plan,
+            start: time(start),
+            end: time(end),
+            used,
+            limit,
+            incomplete,
+            closing,
+            from_credits,
+            owed,
+        }
     }
 }
 
@@ -332,9 +347,9 @@ impl UsageView {
 
 impl Row for UsageView {
     const NAME: &str = "usage";
-    const FIELDS: &[&str] = &["key", "plan", "start", "end", "used", "limit", "from_credits"];
-    const COLUMNS: &[&str] = &["KEY", "PLAN", "START", "END", "USED", "LIMIT", "SHARE", "FROM CREDITS"];
-    const NUMBERS: &[&str] = &["USED", "LIMIT", "SHARE", "FROM CREDITS"];
+    const FIELDS: &[&str] = &["key", "plan", "start", "end", "used", "limit", "from_credits", "owed"];
+    const COLUMNS: &[&str] = &["KEY", "PLAN", "START", "END", "USED", "LIMIT", "SHARE", "FROM CREDITS", "OWED"];
+    const NUMBERS: &[&str] = &["USED", "LIMIT", "SHARE", "FROM CREDITS", "OWED"];
 
     fn fields(&self) -> Vec<String> {
         let (plan, limit) = (self.plan.as_deref().unwrap_or_default(), self.limit.map(|limit| limit.to_string()));
@@ -348,6 +363,7 @@ impl Row for UsageView {
             self.used.to_string(),
             limit.unwrap_or_default(),
             from_credits,
+            self.owed.map(|units| units.to_string()).unwrap_or_default(),
         ]
     }
 
@@ -365,6 +381,7 @@ impl Row for UsageView {
             limit,
             share,
             or_dash(self.from_credits.map(count)),
+            or_dash(self.owed.map(count)),
         ]
     }
 

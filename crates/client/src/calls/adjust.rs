@@ -103,6 +103,7 @@ impl<'a> Adjust<'a> {
             remaining: after.map_or(u64::MAX, |after| after.remaining),
             used: after.map_or(0, |after| after.used()),
             credits: after.and_then(|after| after.credits()),
+            given_back: decision.given_back(),
             reset_after: after.map_or(Duration::ZERO, |after| to_duration(after.reset_after)),
             receipt: result.receipt,
             replayed: false,

@@ -41,7 +41,8 @@ pub enum Dialect {
     /// only one appears: the one that `RateLimit-Limit` describes, if it is among them.
     Draft6,
     /// Internet-Draft 8: `RateLimit-Policy: "per-user";q=200;w=120` and `RateLimit: "per-user";r=137;t=38` for each
-    /// limit. For a limit that denied, `t` is the wait before a retry, as in `Retry-After`. A concurrency limit has
+    /// limit. For a limit that denied, `t` is the wait before a retry, as in `Retry-After`, and is
+    /// absent if only more credits would help. A concurrency limit has
     /// `qu="concurrent-requests"` in place of `w`.
     Draft8,
     /// Internet-Draft 9: the headers of `Draft8`. The problem document of a 429 also has the draft's type
@@ -157,7 +158,9 @@ pub(super) fn add_headers<B>(
                         _ = policy.parameter(KeyRef::constant("qu"), StringRef::constant("concurrent-requests"));
                     }
                     let reset = retry_reset(limit.allowed, limit.retry_after).unwrap_or_else(|| seconds(left(limit)));
-                    let state = [("r", Some(limit.remaining)), ("t", Some(reset))];
+                    // Only more credits lift such a denial, so no time may be promised.
+                    let renews = limit.allowed || limit.retry_after.is_some() || limit.credits().is_none();
+                    let state = [("r", Some(limit.remaining)), ("t", renews.then_some(reset))];
                     _ = parameters(limits.bare_item(name), state);
                 }
                 append(headers, &POLICY, policies);

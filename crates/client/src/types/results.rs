@@ -63,6 +63,9 @@ pub struct Adjusted {
     pub used: u64,
     /// The key's balance. See [`LimitDecision::credits`](crate::LimitDecision::credits).
     pub credits: Option<i64>,
+    /// The units that a negative adjustment has given back. That is less than asked if the key's usage was lower, as after
+    /// the end of its window. It is `None` for other adjustments, and below cluster version 7.
+    pub given_back: Option<u64>,
     /// The time until the key has fully recovered if nothing else is charged.
     pub reset_after: Duration,
     /// The adjustment's position in the shard's log, and its timestamp.
@@ -75,7 +78,7 @@ pub struct Adjusted {
 impl PartialEq for Adjusted {
     fn eq(&self, other: &Self) -> bool {
         let answer = |one: &Adjusted| (one.limit, one.remaining, one.used, one.credits, one.reset_after, one.receipt);
-        answer(self) == answer(other)
+        answer(self) == answer(other) && self.given_back == other.given_back
     }
 }
 

@@ -7,7 +7,8 @@
 //! Callers up to release 0.4.0 read `used` only if the other bits are 0, so the wire protocol sends a reason separately. Under
 //! a policy with credits, every answer has a mark, and only those that may have taken credits have a balance.
 
-use super::LimitAnswer;
+use super::{Decision, LimitAnswer};
+use crate::units::Micros;
 
 const REASON_SHIFT: u32 = 64;
 const REASON_MASK: i128 = 7 << REASON_SHIFT;
@@ -162,5 +163,18 @@ impl Mark {
             Mark::Drains(time) => time,
             Mark::Used(used) => !i128::from(used),
         }
+    }
+}
+
+impl Decision {
+    /// Returns the units that a negative adjustment with this answer has given back. It is `None` below shard version 7.
+    pub fn given_back(&self) -> Option<u64> {
+        // An adjustment has no delay, and every encoding of a decision has the field.
+        self.delay.map(|units| units.0.unsigned_abs())
+    }
+
+    pub(crate) fn set_given_back(&mut self, units: u64) {
+        self.delay = Some(Micros(units as i64));
+        self.limits.iter_mut().for_each(|limit| limit.delay = self.delay);
     }
 }

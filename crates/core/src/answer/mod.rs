@@ -41,7 +41,8 @@ pub struct LimitAnswer {
     pub retry_after: Option<Micros>,
     /// The time until the key has fully recovered, if no further requests arrive.
     pub reset_after: Micros,
-    /// The time for which the caller must delay a granted request. Set for leaky buckets only.
+    /// The time for which the caller must delay a granted request. Set for leaky buckets only. The answer to an
+    /// adjustment has its [returned units](Decision::given_back) here.
     pub delay: Option<Micros>,
     /// A token that a refund of this charge must present along with the receipt: the time at which a leaky bucket's
     /// queue drains after the charge, in 1/R microseconds (R is the rate's units per period). A negative one holds

@@ -373,7 +373,7 @@ pub(crate) mod invalid {
     pub(crate) const POLICIES: &str = "a policy set must list valid policies in ascending order of ID";
     const OTHER: &str = "the command is not valid";
 
-    const ALL: [&str; 38] = [
+    const ALL: [&str; 40] = [
         OTHER,
         NO_LIMITS,
         TOO_MANY_LIMITS,
@@ -405,13 +405,15 @@ pub(crate) mod invalid {
         reasons::LOT_ID,
         reasons::LOT_UNITS,
         reasons::LOT_REUSED,
-        reasons::TOO_MANY_LOTS,
+        reasons::TOO_MANY_LOTS_AT_VERSION_6,
         reasons::TOO_MANY_LOT_IDS,
         reasons::WINDOW_UNDER_CREDITS,
         reasons::STALE_REVISION,
         reasons::ERASE_NEEDS_FORCE,
         reasons::GIVEN_UP,
         reasons::SUPERSEDED,
+        reasons::TOO_MANY_LOTS,
+        reasons::VOID_UNITS,
     ];
 
     pub(super) fn number(why: &str) -> u64 {

@@ -12,6 +12,7 @@
 //! block      = policy:uint  fingerprint  duration:int                                                  version 5
 //! unblock    = policy:uint  fingerprint                                                                version 6
 //! credit     = policy:uint  fingerprint  change                                  see `credits`         version 6
+//! part void  = credit  units:uint                                                                      version 7
 //! erase      = force:byte  assign                                                see `assign`          version 6
 //! rollback   = receipt  charges  term:uint  count:uint  taken:uint*                                    version 7
 //! value?     = 0  |  1 value
@@ -57,6 +58,7 @@ const SYNC: u64 = 16;
 const REVISION: u64 = 17;
 const ERASE: u64 = 18;
 const ROLLBACK: u64 = 19;
+const PARTIAL_VOID: u64 = 20;
 
 /// The flags of a record's options.
 const TRANSIENT: u8 = 1;
@@ -124,6 +126,7 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
             ShardCommand::Clear { .. } => CLEAR,
             ShardCommand::Block { .. } => BLOCK,
             ShardCommand::Unblock { .. } => UNBLOCK,
+            ShardCommand::Credit(credit) if credit.change.void_units.is_some() => PARTIAL_VOID,
             ShardCommand::Credit(_) => CREDIT,
             _ => unreachable!("`group` encodes the basic commands"),
         },
@@ -153,6 +156,7 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
         ShardCommand::Credit(credit) => {
             put_target(out, credit.policy, credit.key);
             put_credit_change(out, &credit.change);
+            credit.change.void_units.iter().for_each(|units| put_uint(out, *units));
         }
         ShardCommand::Clear { policy, key }
         | ShardCommand::Unblock { policy, key }
@@ -204,6 +208,11 @@ fn get_one(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError
         BLOCK => ShardCommand::block(get_policy_id(body)?, get_fingerprint(body)?, Micros(body.int()?)),
         UNBLOCK => ShardCommand::unblock(get_policy_id(body)?, get_fingerprint(body)?),
         CREDIT => ShardCommand::credit(get_policy_id(body)?, get_fingerprint(body)?, get_credit_change(body)?),
+        PARTIAL_VOID => {
+            let (policy, key, mut change) = (get_policy_id(body)?, get_fingerprint(body)?, get_credit_change(body)?);
+            change.void_units = Some(body.uint()?);
+            ShardCommand::credit(policy, key, change)
+        }
         IDEMPOTENT => get_idempotent(body)?,
         ASSIGN => get_assign(body)?.into(),
         SYNC => get_sync(body)?.into(),

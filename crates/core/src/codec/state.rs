@@ -5,8 +5,9 @@
 //! recorded  = annotated  name:part  count:uint  (start:int  end:int  used:uint  limit?  plan?)*      version 4
 //! totaled   = recorded, with charges? after each window  (charges  not before:int  usage?)?          version 5
 //! credited  = totaled, with from credits:uint after each window, and wallet? at the very end         version 6
+//! ordered   = credited, with a wallet of version 7                                                  version 7
 //! charges   = first:position  last:position
-//! forfeited = fraction  state                                  one of the four kinds above           version 5
+//! forfeited = fraction  state                                  one of the five kinds above           version 5
 //! fraction  = ppm:uint  until:int
 //! void      = position  stamp:int  keep until:int
 //! ```
@@ -20,6 +21,7 @@ use super::overrides::{get_override, put_override};
 use super::usage::{get_usage, put_usage};
 use super::{DecodeError, Reader, put_optional, put_text};
 use crate::caps;
+use crate::limit::lots::Format;
 use crate::limit::{Charges, Running};
 use crate::limit::{EndedWindow, ForfeitedFraction, HashedOverride, State, StateWithMetadata, UsageRecord, VoidBefore};
 use crate::table::{Entry, Key};
@@ -32,6 +34,7 @@ const RECORDED: u8 = 9;
 const FORFEITED: u8 = 11;
 const TOTALED: u8 = 12;
 const CREDITED: u8 = 14;
+const ORDERED: u8 = 15;
 
 pub(crate) fn put_entry(out: &mut Vec<u8>, key: Key, entry: &Entry<'_>) {
     put_key(out, key);
@@ -52,6 +55,7 @@ pub(crate) fn put_state(out: &mut Vec<u8>, state: &State) {
         put_fraction(out, annotated.fraction);
     }
     let kind = match &annotated.record {
+        Some(record) if record.needs_version_7() => ORDERED,
         Some(record) if record.needs_version_6() => CREDITED,
         Some(record) if record.needs_version_5() => TOTALED,
         Some(_) => RECORDED,
@@ -65,7 +69,7 @@ pub(crate) fn put_state(out: &mut Vec<u8>, state: &State) {
 }
 
 pub(crate) fn get_state(from: &mut Reader<'_>) -> Result<State, DecodeError> {
-    if !matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | CREDITED | FORFEITED])) {
+    if !matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | CREDITED | ORDERED | FORFEITED])) {
         return get_usage(from);
     }
     let kind = from.byte()?;
@@ -98,7 +102,7 @@ fn put_annotated(out: &mut Vec<u8>, annotated: &StateWithMetadata) {
 }
 
 fn get_annotated(from: &mut Reader<'_>) -> Result<StateWithMetadata, DecodeError> {
-    if matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | CREDITED | FORFEITED])) {
+    if matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | CREDITED | ORDERED | FORFEITED])) {
         return Err(DecodeError::OutOfBounds("the nesting of a key's state"));
     }
     let (usage, value) = (get_usage(from)?, from.optional(get_override)?);
@@ -132,7 +136,7 @@ fn put_record(out: &mut Vec<u8>, record: &UsageRecord, kind: u8) {
         if is_totaled {
             put_optional(out, closing.as_deref(), put_span);
         }
-        if kind == CREDITED {
+        if kind >= CREDITED {
             put_uint(out, *from_credits);
         }
     }
@@ -141,7 +145,7 @@ fn put_record(out: &mut Vec<u8>, record: &UsageRecord, kind: u8) {
             put_span(out, &running.charges);
             put_int(out, running.not_before.0);
             put_optional(out, running.aside.as_ref(), put_usage);
-            if kind == CREDITED {
+            if kind >= CREDITED {
                 put_optional(out, running.wallet.as_deref(), put_wallet);
             }
         });
@@ -158,11 +162,12 @@ pub(super) fn get_span(from: &mut Reader<'_>) -> Result<Charges, DecodeError> {
 }
 
 fn get_running(from: &mut Reader<'_>, kind: u8) -> Result<Running, DecodeError> {
+    let format = if kind == ORDERED { Format::Version7 } else { Format::Version6 };
     let running = Running {
         charges: get_span(from)?,
         not_before: get_time(from)?,
         aside: from.optional(get_usage)?,
-        wallet: if kind == CREDITED { from.optional(get_wallet)?.map(Box::new) } else { None },
+        wallet: if kind >= CREDITED { from.optional(|from| get_wallet(from, format))?.map(Box::new) } else { None },
     };
     if running.aside.as_ref().is_some_and(State::is_boxed) {
         return Err(DecodeError::OutOfBounds("a total that is set aside"));
@@ -173,7 +178,7 @@ fn get_running(from: &mut Reader<'_>, kind: u8) -> Result<Running, DecodeError> 
 fn get_record(from: &mut Reader<'_>, kind: u8) -> Result<UsageRecord, DecodeError> {
     let (name, count) = (get_name(from)?, from.count(5)?);
     let is_totaled = kind != RECORDED;
-    let kept = if kind == CREDITED { caps::KEPT_WINDOWS } else { caps::ENDED_WINDOWS };
+    let kept = if kind >= CREDITED { caps::KEPT_WINDOWS } else { caps::ENDED_WINDOWS };
     if count > kept + if is_totaled { caps::CLOSING_WINDOWS } else { 0 } {
         return Err(DecodeError::OutOfBounds("the number of a key's ended windows"));
     }
@@ -182,7 +187,7 @@ fn get_record(from: &mut Reader<'_>, kind: u8) -> Result<UsageRecord, DecodeErro
         let (start, end, used) = (Stamp(from.int()?), get_time(from)?, from.uint()?);
         let (limit, plan) = (from.optional(Reader::uint)?, from.optional(|from| from.text("a plan").map(Arc::from))?);
         let closing = if is_totaled { from.optional(get_span)?.map(Box::new) } else { None };
-        let from_credits = if kind == CREDITED { from.uint()? } else { 0 };
+        let from_credits = if kind >= CREDITED { from.uint()? } else { 0 };
         let limit = limit.unwrap_or(EndedWindow::UNLIMITED);
         ended.push(EndedWindow { start, end, used, from_credits, limit, plan, closing });
     }
@@ -201,7 +206,7 @@ pub(crate) fn get_fraction(from: &mut Reader<'_>) -> Result<ForfeitedFraction, D
 
 fn get_forfeited(from: &mut Reader<'_>) -> Result<State, DecodeError> {
     let fraction = get_fraction(from)?;
-    if fraction.ppm == 0 || !matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | CREDITED])) {
+    if fraction.ppm == 0 || !matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | CREDITED | ORDERED])) {
         return Err(DecodeError::OutOfBounds("a key's forfeited fraction"));
     }
     let mut state = get_state(from)?;

@@ -48,6 +48,8 @@ pub struct CreditChange {
     pub units: Option<u64>,
     /// The expiry of an added lot.
     pub expiry: Expiry,
+    /// The units that a partial void takes back in all.
+    pub void_units: Option<u64>,
 }
 
 impl CreditChange {
@@ -58,7 +60,14 @@ impl CreditChange {
 
     /// Ends a lot. If it has not been added yet, adding it will do nothing.
     pub fn void(key: impl Into<String>, id: impl Into<String>) -> Self {
-        CreditChange { key: key.into(), id: id.into(), units: None, expiry: Expiry::Never }
+        CreditChange { key: key.into(), id: id.into(), units: None, expiry: Expiry::Never, void_units: None }
+    }
+
+    /// Takes back `units` of a lot **in all**, as payment providers report refunds: the largest number received counts. It
+    /// takes what the lot has left, and the rest from units that later return to it, so it never causes a debt. If the lot
+    /// has not been added yet, that happens when it is. It needs cluster version 7.
+    pub fn partial_void(key: impl Into<String>, id: impl Into<String>, units: u64) -> Self {
+        CreditChange { void_units: Some(units), ..Self::void(key, id) }
     }
 
     /// Sets the lot's expiry.
@@ -72,6 +81,9 @@ impl CreditChange {
     pub fn problem(&self) -> Option<&'static str> {
         if self.key.len() > caps::KEY_BYTES || !(1..=caps::LOT_ID_BYTES).contains(&self.id.len()) {
             return Some(reasons::LOT_ID);
+        }
+        if self.void_units.is_some_and(|units| self.units.is_some() || !(1..=caps::UNITS).contains(&units)) {
+            return Some(reasons::VOID_UNITS);
         }
         self.units.is_some_and(|units| !(1..=caps::UNITS).contains(&units)).then_some(reasons::LOT_UNITS)
     }
@@ -100,7 +112,8 @@ impl ShardCommand {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Credited {
-    /// False for a repeat, for an add whose ID was voided, and for a void of an expired lot.
+    /// False for a repeat, for an add whose ID was voided, for a void of an expired lot, and for a partial void that is no
+    /// larger than an earlier one.
     pub changed: bool,
     /// The units by which an add has raised the balance, or a void has lowered it.
     pub units: u64,

@@ -300,6 +300,7 @@ impl ShardCommand {
             Self::Assign(assign) if assign.change.has_options() => ShardVersion::SUBSCRIPTIONS,
             Self::Clear { .. } => ShardVersion::SUBSCRIPTIONS,
             Self::Block { .. } => ShardVersion::FLOORS,
+            Self::Credit(credit) if credit.change.void_units.is_some() => ShardVersion::PARTIAL_VOIDS,
             Self::Credit(_) | Self::Unblock { .. } => ShardVersion::CREDITS,
             Self::Assign(_) | Self::Named(_) => ShardVersion::SHARES,
             Self::Adjust { .. } | Self::Renew { .. } => ShardVersion::ESCROW,

@@ -6,11 +6,13 @@
 
 use std::sync::Arc;
 
+use super::lots::{Format, Moment};
 use super::verdict::{LimitStatus, Verdict};
-use super::wallet::Wallet;
+use super::wallet::{Return, Wallet};
 use super::{EffectiveLimit, State, UsageRecord};
 use crate::policy::Mode;
 use crate::units::{Micros, Stamp};
+use crate::version::ShardVersion;
 
 impl State {
     pub(crate) fn wallet(&self) -> Option<&Wallet> {
@@ -54,7 +56,25 @@ impl EffectiveLimit<'_> {
     /// Returns the key's wallet, which is part of its [record](Self::open_record).
     pub(crate) fn open_wallet<'s>(&self, state: &'s mut State, t: Stamp) -> &'s mut Wallet {
         self.open_record(state, t);
-        state.running_mut().expect("a tracked record has a running total").wallet.get_or_insert_default()
+        let wallet = state.running_mut().expect("a tracked record has a running total").wallet.get_or_insert_default();
+        self.upgraded(wallet)
+    }
+
+    /// Returns the format in which the shard writes the wallets that it changes.
+    pub(crate) fn wallet_format(&self) -> Format {
+        if self.version >= ShardVersion::PARTIAL_VOIDS { Format::Version7 } else { Format::Version6 }
+    }
+
+    /// Returns the key's wallet for a change, if it has one.
+    pub(super) fn wallet_mut<'s>(&self, state: &'s mut State) -> Option<&'s mut Wallet> {
+        Some(self.upgraded(state.running_mut()?.wallet.as_mut()?))
+    }
+
+    fn upgraded<'w>(&self, wallet: &'w mut Wallet) -> &'w mut Wallet {
+        if self.wallet_format() == Format::Version7 {
+            wallet.lots.upgrade();
+        }
+        wallet
     }
 
     #[inline(never)]
@@ -77,33 +97,44 @@ impl EffectiveLimit<'_> {
 
     /// Takes credits for those of the `units` just added to the usage that exceed the allowance.
     #[inline]
-    pub(super) fn spend_credits(&self, state: &mut State, t: Stamp, units: u64) {
+    pub(super) fn spend_credits(&self, state: &mut State, now: Moment, units: u64) {
         if self.takes_credits(state) {
+            let t = now.time;
             let covered = self.algorithm(state).size().saturating_add(state.spent_credits());
             let mut excess = self.used_units(state, t).saturating_sub(covered).min(units);
             if crate::planted!(DowngradeBillsPastUse) && units > 0 {
                 excess = self.used_units(state, t).saturating_sub(covered);
             }
+            if excess < units
+                && let Some(wallet) = self.wallet_mut(state)
+            {
+                wallet.note_allowance(now);
+            }
             if excess > 0 {
-                self.open_wallet(state, t).spend(excess, t);
+                self.open_wallet(state, t).spend(excess, now);
             }
         }
     }
 
-    /// Follows a change of the running total by `units`. If they are given back, `paid_at` is the time of their charge, or
+    /// Follows a change of the running total by `units`. If they are given back, `paid` is the moment of their charge, or
     /// `None` if that took no credits.
-    pub(super) fn correct_credits(&self, state: &mut State, t: Stamp, units: i64, paid_at: Option<Stamp>) {
+    pub(super) fn correct_credits(&self, state: &mut State, now: Moment, units: i64, paid: Option<Moment>) {
         if units >= 0 {
-            return self.spend_credits(state, t, units.unsigned_abs());
+            return self.spend_credits(state, now, units.unsigned_abs());
         }
-        let Some(running) = state.running_mut() else { return };
-        let Some(wallet) = &mut running.wallet else { return };
-        if let Some(mut at) = paid_at {
+        let Some(running) = state.running().filter(|running| running.wallet.is_some()) else { return };
+        let (t, units, is_aside) = (now.time, units.unsigned_abs(), running.aside.is_some());
+        if let Some(mut charged) = paid {
             if crate::planted!(RefundEscapesVoid) {
-                at = t;
+                charged = now;
             }
-            wallet.give_back(None, units.unsigned_abs(), at, t);
-        } else if running.aside.is_none() {
+            // The usage is lowered already. If it stopped at 0, this is too much by what had nowhere to return to.
+            let used = if is_aside { 0 } else { state.usage().used_units(&self.algorithm(state), t) };
+            let allowance = used.saturating_add(units).saturating_sub(state.spent_credits());
+            if let Some(wallet) = self.wallet_mut(state) {
+                wallet.give_back(None, Return { units, charged, allowance }, now);
+            }
+        } else if !is_aside {
             // A negative adjustment may have returned this use already.
             let lacking = state.spent_credits().saturating_sub(self.used_units(state, t));
             let algorithm = self.algorithm(state);

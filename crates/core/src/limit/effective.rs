@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 
 use super::forfeited::{ForfeitedFraction, fraction_of};
+use super::lots::Moment;
 use super::state::{State, token_bucket};
 use super::verdict::{LimitStatus, Verdict};
 use crate::answer::LimitAnswer;
@@ -256,7 +257,7 @@ impl<'a> EffectiveLimit<'a> {
         if let Some(window) = window.filter(|_| cost > Cost::ZERO) {
             state.usage_mut().log().set_window(window);
         }
-        self.spend_credits(state, t, cost.get());
+        self.spend_credits(state, Moment { time: t, position }, cost.get());
         self.count(state, t, cost.get() as i64, Some(position));
         self.debug_assert_total(state, t, total, cost.get() as i64);
         mark
@@ -275,8 +276,15 @@ impl<'a> EffectiveLimit<'a> {
         (is_empty && planned.or(overridden).is_none()).then_some(window)
     }
 
-    /// Records `units` of usage at `t`, or gives them back if they are negative.
-    pub(crate) fn adjust(&self, state: &mut State, t: Stamp, units: i64) {
+    /// Returns the units that the key's usage takes from its limit at `t`, even past it.
+    pub(crate) fn taken_units(&self, state: &State, t: Stamp) -> u64 {
+        let (usage, algorithm) = (state.usage(), self.algorithm(state));
+        let status = usage.status(&algorithm, t);
+        (status.limit - status.remaining).saturating_add(usage.debt(&algorithm, t))
+    }
+
+    /// Records `units` of usage at `t`, or gives them back if they are negative, for the command at `position`.
+    pub(crate) fn adjust(&self, state: &mut State, t: Stamp, units: i64, position: Position) {
         let algorithm = self.algorithm(state);
         let before = state.usage().recovered_at(&algorithm);
         let window = self.window_of_new_log(state, &algorithm, t);
@@ -285,8 +293,9 @@ impl<'a> EffectiveLimit<'a> {
         if let Some(window) = window.filter(|_| units > 0) {
             state.usage_mut().log().set_window(window);
         }
-        let paid_at = self.takes_credits(state).then_some(t);
-        self.correct_credits(state, t, units, paid_at);
+        let now = Moment { time: t, position };
+        let paid = self.takes_credits(state).then_some(now);
+        self.correct_credits(state, now, units, paid);
         self.count(state, t, units, None);
         self.debug_assert_total(state, t, total, units);
         // A later refund may take the last units while other charges remain. A reset must still void those.

@@ -221,6 +221,11 @@ impl State {
         self.record().is_some_and(UsageRecord::needs_version_6)
     }
 
+    /// Returns whether the state needs shard version 7.
+    pub(crate) fn needs_version_7(&self) -> bool {
+        self.record().is_some_and(UsageRecord::needs_version_7)
+    }
+
     /// Voids the charges before `position`, where the key's first-use window has lost its last unit. The next window may
     /// start at the same time, so times cannot tell their charges apart. Only an adjustment leaves charges that can still
     /// be refunded then, and it annotates the key.

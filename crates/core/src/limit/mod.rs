@@ -13,7 +13,7 @@
 //! Each algorithm has its own file. `state` holds a key's state, and these modules pass it to its algorithm: `dispatch`
 //! for checks, `undo` for refunds, settlements and renewals, `adjust` for adjustments and forfeits, `migrate` for policy
 //! changes, and `recovery` for the sweep. They take a key's usage, which `metadata` wraps with its override and block.
-//! `record` and `total` keep its totals there, and `wallet` and `credits` its prepaid units.
+//! `record` and `total` keep its totals there, and `wallet`, `lots` and `credits` its prepaid units.
 //! `effective` combines those with a plan, a caller-supplied limit and
 //! the fraction in `forfeited`, and `composite` decides a check of several limits. `pace` is
 //! the arithmetic shared by both buckets, `log` stores sliding logs, and `exact` does all rounding.
@@ -30,6 +30,7 @@ mod fixed_window;
 mod forfeited;
 mod leaky_bucket;
 mod log;
+pub(crate) mod lots;
 mod metadata;
 mod migrate;
 mod pace;
@@ -54,7 +55,7 @@ pub(crate) use forfeited::{ForfeitedFraction, fraction_of};
 pub(crate) use log::SlidingLog;
 pub(crate) use metadata::{HashedOverride, StateWithMetadata, VoidBefore};
 pub(crate) use permits::Permits;
-pub(crate) use record::{Charges, EndedWindow, Running, UsageRecord};
+pub(crate) use record::{Charges, EndedWindow, Running, UsageRecord, WINDOW_BYTES};
 pub(crate) use state::State;
 pub(crate) use token_bucket::{HeldBucket, Hold};
 pub(crate) use undo::Reservation;

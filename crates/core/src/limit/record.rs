@@ -12,19 +12,21 @@
 use std::sync::Arc;
 
 use super::State;
-use super::wallet::Wallet;
+use super::lots::{Format, Moment};
+use super::wallet::{Return, Wallet};
 use crate::caps;
 use crate::digest::{Hash, Part};
 use crate::ids::Position;
 use crate::policy::PolicyDef;
 use crate::units::Stamp;
+use crate::version::ShardVersion;
 
 /// The accounted size of a record without its name. It includes [`INCLUDED_WINDOWS`].
 const RECORD_BYTES: u64 = 192;
 /// The ended windows that need no further memory: all final ones, and one that is closing.
 const INCLUDED_WINDOWS: usize = caps::ENDED_WINDOWS + 1;
 /// The accounted size of each further window.
-const WINDOW_BYTES: u64 = 112;
+pub(crate) const WINDOW_BYTES: u64 = 112;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UsageRecord {
@@ -118,8 +120,18 @@ impl UsageRecord {
 
     /// Returns the bytes that a charge must find space for, because ending its window cannot fail. Spending credits never
     /// fails for memory.
-    pub(crate) fn growth(&self) -> u64 {
-        if self.ended.len() > INCLUDED_WINDOWS && self.wallet().is_none() { WINDOW_BYTES } else { 0 }
+    pub(crate) fn growth(&self, version: ShardVersion) -> u64 {
+        let can_drop = version >= ShardVersion::YIELDING_TOTALS && self.has_spare_total();
+        if self.ended.len() > INCLUDED_WINDOWS && self.wallet().is_none() && !can_drop { WINDOW_BYTES } else { 0 }
+    }
+
+    /// Returns whether only `keep_usage` keeps the oldest total, and dropping it would free memory.
+    pub(crate) fn has_spare_total(&self) -> bool {
+        self.ended.len() > INCLUDED_WINDOWS && self.ended[caps::ENDED_WINDOWS].closing.is_none()
+    }
+
+    pub(crate) fn needs_version_7(&self) -> bool {
+        self.wallet().is_some_and(|wallet| wallet.lots.format() == Format::Version7)
     }
 
     pub(crate) fn wallet(&self) -> Option<&Wallet> {
@@ -226,17 +238,19 @@ impl UsageRecord {
         self.tidy_wallet(policy, t);
     }
 
-    /// Takes `units` from the closing total that has the charge with `receipt`, or only its credits if it was reset. `paid_at`
-    /// is the charge's time, unless it took no credits. Returns whether it has found any to lower.
-    pub(super) fn lower_closing(&mut self, receipt: Position, units: u64, paid_at: Option<Stamp>, t: Stamp) -> bool {
+    /// Takes `units` from the closing total that has the charge with `receipt`, or only its credits if it was reset. `paid`
+    /// is the charge's moment, unless it took no credits. Returns whether it has found any to lower.
+    pub(super) fn lower_closing(&mut self, receipt: Position, units: u64, paid: Option<Moment>, now: Moment) -> bool {
+        let has_charge = |it: &&mut EndedWindow| it.closing.as_ref().is_some_and(|charges| charges.contains(receipt));
+        let window = self.ended.iter_mut().find(has_charge);
         let mut credits = 0;
         let wallet = self.running.as_mut().and_then(|running| running.wallet.as_mut());
         let account = wallet.and_then(|wallet| Some((wallet.closed_with(receipt)?, wallet)));
-        if let (Some((closed, wallet)), Some(at)) = (account, paid_at) {
-            credits = wallet.give_back(Some(closed), units, at, t);
+        if let (Some((closed, wallet)), Some(charged)) = (account, paid) {
+            let allowance = window.as_ref().map_or(0, |window| window.used.saturating_sub(window.from_credits));
+            credits = wallet.give_back(Some(closed), Return { units, charged, allowance }, now);
         }
-        let has_charge = |it: &&mut EndedWindow| it.closing.as_ref().is_some_and(|charges| charges.contains(receipt));
-        let Some(window) = self.ended.iter_mut().find(has_charge) else { return credits > 0 };
+        let Some(window) = window else { return credits > 0 };
         window.from_credits = window.from_credits.saturating_sub(credits);
         window.used = window.used.saturating_sub(units).max(window.from_credits);
         self.ended.retain(|window| window.used > 0);
@@ -249,7 +263,7 @@ impl State {
         self.annotations()?.record.as_ref()
     }
 
-    pub(super) fn record_mut(&mut self) -> Option<&mut UsageRecord> {
+    pub(crate) fn record_mut(&mut self) -> Option<&mut UsageRecord> {
         if let State::WithMetadata(annotated) = self { annotated.record.as_mut() } else { None }
     }
 

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use super::first_use::FirstUseWindow;
+use super::lots::Moment;
 use super::record::{Charges, EndedWindow, Running, UsageRecord};
 use super::{EffectiveLimit, ForfeitedFraction, State};
 use crate::ids::Position;
@@ -127,13 +128,16 @@ impl EffectiveLimit<'_> {
     pub(crate) fn correct(
         &self,
         state: &mut State,
-        t: Stamp,
+        now: Moment,
         (receipt, paid_at): (Position, Option<Stamp>),
         units: i64,
         usual: impl FnOnce(&mut State) -> bool,
     ) -> bool {
+        let (t, paid) = (now.time, paid_at.map(|time| Moment { time, position: receipt }));
+        // A closing total's credits are in the same wallet, which this upgrades.
+        self.wallet_mut(state);
         if units < 0
-            && state.record_mut().is_some_and(|record| record.lower_closing(receipt, units.unsigned_abs(), paid_at, t))
+            && state.record_mut().is_some_and(|record| record.lower_closing(receipt, units.unsigned_abs(), paid, now))
         {
             return true;
         }
@@ -166,7 +170,7 @@ impl EffectiveLimit<'_> {
             return true;
         }
         if is_changed {
-            self.correct_credits(state, t, units, paid_at);
+            self.correct_credits(state, now, units, paid);
             self.count(state, t, units, None);
             self.debug_assert_total(state, t, before, units);
         }

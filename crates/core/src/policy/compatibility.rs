@@ -8,7 +8,7 @@ pub(super) mod page;
 mod tests;
 
 use super::def::{ALGORITHMS, PLANS};
-use super::{AlgorithmDef, FieldProblem, OnFull, OnUnavailable, PolicyDef, Portion};
+use super::{AlgorithmDef, FieldProblem, Mode, OnFull, OnUnavailable, PolicyDef, Portion};
 use crate::caps;
 use crate::units::Micros;
 
@@ -156,6 +156,14 @@ const RULES: &[(Setting, Rule)] = &[
             |it| it.keep_usage.is_none() && has_window_under(it, DAY),
             "record_usage keeps only a key's last three ended windows, so with windows under a day a daily export can miss \
          totals; set keep_usage, export more often, or use a longer window",
+        ),
+    ),
+    (
+        CREDITS,
+        Rule::Warning(
+            |it| it.mode == Mode::Shadow,
+            "shadow mode spends no credits, so a balance never falls and the shadow denials predict nothing; try the \
+         policy with `quorate backtest`",
         ),
     ),
     (

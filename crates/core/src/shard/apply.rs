@@ -294,7 +294,7 @@ impl Shard {
             }
             ShardCommand::Block { policy, key, duration } => answer(self.block(*policy, *key, *duration)),
             ShardCommand::Unblock { policy, key } => count(self.unblock(*policy, *key)),
-            ShardCommand::Credit(command) => answer(self.credit(command)),
+            ShardCommand::Credit(command) => answer(self.credit(command, position)),
             ShardCommand::Reset { policy, key } => {
                 self.reset(*policy, *key, position).map_or_else(Answer::Refused, |_| Answer::Done)
             }

@@ -146,7 +146,7 @@ impl Shard {
     fn replace_by_tombstones(&mut self, resolved: &ResolvedLimit, at: Position) {
         let (key, t) = (resolved.key, self.stamp());
         let Loaded { state, origin } = self.keys.load(resolved);
-        for lot in state.wallet().into_iter().flat_map(|wallet| &wallet.lots) {
+        for lot in state.wallet().into_iter().flat_map(|wallet| wallet.lots.iter()) {
             self.keys.record_reset(tombstone(key, &lot.id), Reset { at, until: t.saturating_add(caps::LOT_ID_TTL) });
         }
         let until = state.correctable_until(&self.keys.base(resolved), t);

@@ -63,6 +63,13 @@ pub struct OverridePage {
 }
 
 impl Shard {
+    /// Returns how many totals this replica has dropped before their `keep_usage` had passed, because their policy had no
+    /// memory for newer ones, and the time of the last. It is not replicated state, so a replica forgets it when it restarts.
+    #[doc(hidden)]
+    pub fn dropped_totals(&self) -> (u64, Stamp) {
+        self.keys.dropped_totals
+    }
+
     /// Returns the status of a key at `stamp` (or at the shard's time, if later), whatever the policy's mode. Returns
     /// `None` if the policy is not installed, or a split has moved the key.
     pub fn key_status(&self, stamp: Stamp, policy: PolicyId, key: Fingerprint) -> Option<KeyStatus> {

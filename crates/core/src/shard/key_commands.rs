@@ -44,11 +44,18 @@ impl Shard {
             return Err(Refusal::TableFull);
         }
         let Loaded { mut state, origin } = self.keys.load(&resolved);
-        self.keys.effective(&resolved).adjust(&mut state, t, units);
+        let limit = self.keys.effective(&resolved);
+        let states_return = units < 0 && self.version() >= ShardVersion::STATED_RETURNS;
+        let taken = states_return.then(|| limit.taken_units(&state, t));
+        limit.adjust(&mut state, t, units, position);
+        let given_back = taken.map(|taken| taken.saturating_sub(limit.taken_units(&state, t)).min(size.get()));
         if has_usage && algorithm.is_first_use() && state.usage().is_recovered(&algorithm, t) {
             state.void_ended_window(position);
         }
-        let decision = self.report(&resolved, &state, size);
+        let mut decision = self.report(&resolved, &state, size);
+        if let Some(units) = given_back {
+            decision.set_given_back(units);
+        }
         self.keys.store(&resolved, state, origin);
         Ok(decision)
     }
@@ -119,7 +126,7 @@ impl Shard {
             AlgorithmDef::TokenBucket { capacity, .. } if top_up => capacity.saturating_sub(size_before),
             _ => 0,
         };
-        self.keys.effective(&resolved).adjust(&mut state, t, -(gain as i64));
+        self.keys.effective(&resolved).adjust(&mut state, t, -(gain as i64), position);
         let mut decision = self.report(&resolved, &state, Cost::new(gain).unwrap_or(Cost::MAX));
         if self.keys.effective(&resolved).is_unlimited(&state) {
             decision.limits.clear();

@@ -77,10 +77,12 @@ pub struct WindowUsage {
     pub is_closing: bool,
     /// The part of `used` that has come from credits, or is owed.
     pub from_credits: u64,
+    /// The part of `from_credits` that no lot has paid yet. It falls when one does, even in a final total.
+    pub owed: u64,
 }
 
 impl WindowUsage {
-    fn new(key: &Arc<[u8]>, window: EndedWindow, is_over: bool) -> Self {
+    fn new(key: &Arc<[u8]>, window: EndedWindow, owed: u64, is_over: bool) -> Self {
         let limit = window.limit();
         let EndedWindow { start, end, used, from_credits, plan, closing, .. } = window;
         let is_closing = closing.is_some();
@@ -94,6 +96,7 @@ impl WindowUsage {
             has_ended: is_over && !is_closing,
             is_closing,
             from_credits,
+            owed,
         }
     }
 }
@@ -119,29 +122,32 @@ impl Shard {
     pub fn recorded_usage(&self, stamp: Stamp, policy: PolicyId, from: Cursor, max_keys: usize) -> Page<WindowUsage> {
         let t = self.time_at(stamp);
         self.list_records(t, policy, from, max_keys, |items, resolved, state, record| {
+            let before = items.len();
             items.extend(self.windows(resolved, state, &record.name, t).filter(|window| window.used > 0));
+            items.len() - before
         })
     }
 
-    /// Returns a page of the items that `add` makes of at most `max_keys` recorded keys of `policy`.
+    /// Returns a page of the items that `add` makes of at most `max_keys` recorded keys of `policy`. `add` returns the
+    /// number of rows that its items count as.
     pub(super) fn list_records<T>(
         &self,
         t: Stamp,
         policy: PolicyId,
         from: Cursor,
         max_keys: usize,
-        add: impl Fn(&mut Vec<T>, &ResolvedLimit, &State, &UsageRecord),
+        add: impl Fn(&mut Vec<T>, &ResolvedLimit, &State, &UsageRecord) -> usize,
     ) -> Page<T> {
-        let (at, mut items, mut keys) = (self.keys.installed.find(policy), Vec::new(), 0);
+        let (at, mut items, mut keys, mut rows) = (self.keys.installed.find(policy), Vec::new(), 0, 0);
         for (examined, (key, entry)) in self.keys.table().logs_from(from.0).enumerate() {
-            if keys >= max_keys.max(1) || items.len() >= caps::TOTALS_PER_PAGE || examined >= caps::KEYS_PER_PAGE {
+            if keys >= max_keys.max(1) || rows >= caps::TOTALS_PER_PAGE || examined >= caps::KEYS_PER_PAGE {
                 return Page { items, next: Some(Cursor(key)) };
             }
             let Some(at) = at.filter(|_| key.policy == policy && self.keys.owns(key.fingerprint)) else { continue };
             let resolved = self.keys.resolved_at(at, key, Cost::ZERO, t);
             let state = self.keys.migrated(&resolved, entry, t);
             if let Some(record) = state.record() {
-                add(&mut items, &resolved, &state, record);
+                rows += add(&mut items, &resolved, &state, record);
                 keys += 1;
             }
         }
@@ -156,11 +162,13 @@ impl Shard {
         t: Stamp,
     ) -> impl Iterator<Item = WindowUsage> {
         let policy = self.keys.installed.policy(resolved.policy_index);
-        let ended =
-            state.record().into_iter().flat_map(|record| &record.ended).filter(move |it| it.expires_at(policy) > t);
-        let running =
-            self.keys.effective(resolved).window_at(state, t).map(|window| WindowUsage::new(key, window, false));
-        ended.map(|window| WindowUsage::new(key, window.clone(), true)).chain(running)
+        let ended = state.record().map_or(&[][..], |record| &record.ended);
+        let owed = state.wallet().map_or_else(|| vec![0; ended.len()], |wallet| wallet.owed_by(ended));
+        let ended = ended.iter().zip(owed).filter(move |(window, _)| window.expires_at(policy) > t);
+        let owed = state.wallet().map_or(0, |wallet| wallet.running.owed);
+        let running = self.keys.effective(resolved).window_at(state, t);
+        let running = running.map(|window| WindowUsage::new(key, window, owed, false));
+        ended.map(|(window, owed)| WindowUsage::new(key, window.clone(), owed, true)).chain(running)
     }
 
     /// Lists at most `max` assignments, of one plan or of all.

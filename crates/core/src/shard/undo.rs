@@ -11,6 +11,7 @@ use crate::codec::answer::invalid;
 use crate::command::{Charge, Rollback, ShardCommand};
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
+use crate::limit::lots::Moment;
 use crate::limit::{Reservation, State};
 use crate::policy::AlgorithmDef;
 use crate::table::Key;
@@ -195,8 +196,8 @@ impl Shard {
         let units = actual.get() as i64 - charge.cost.get() as i64;
         let usual = |usage: &mut State| correction(&algorithm, usage, is_void);
         let paid_at = may_have_taken_credits(charge.mark).then_some(charged_at);
-        let changed =
-            self.keys.effective(&resolved).correct(&mut state, self.stamp(), (receipt, paid_at), units, usual);
+        let now = Moment { time: self.stamp(), position };
+        let changed = self.keys.effective(&resolved).correct(&mut state, now, (receipt, paid_at), units, usual);
         if changed && algorithm.is_first_use() && state.usage().is_recovered(&algorithm, self.stamp()) {
             state.void_ended_window(position);
         }

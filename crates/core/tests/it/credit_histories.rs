@@ -1,6 +1,6 @@
 //! Random histories of one key under two policies with credits, compared with the reference model after every event.
 //!
-//! `QUORATE_LONG=1` runs a hundred times as many.
+//! `QUORATE_LONG=1` runs fifty times as many.
 
 use std::collections::BTreeMap;
 
@@ -36,6 +36,8 @@ struct Customer {
     erased: [i64; 2],
     /// The lowest ID of a lot. An erasure raises it, or nearly every later add would be a repeat.
     first_id: u64,
+    /// Whether a total was reset while the key had a debt.
+    has_reset_debt: [bool; 2],
     /// Whether the next change of the plan comes from a sync.
     is_synced: bool,
     /// The number in the newest ID of a lot.
@@ -64,9 +66,11 @@ impl Customer {
         let defs = file::parse_file(&text, "test").unwrap().defs;
         let policies: Vec<PolicyDef> = defs.into_iter().zip(1..).map(|(def, id)| def.with_id(PolicyId(id))).collect();
         let mut subject = Subject::new(&[], 1);
-        subject.upgrade(ShardVersion::CREDITS);
+        let version = if seed.is_multiple_of(4) { ShardVersion::CREDITS } else { ShardVersion::NEWEST };
+        subject.upgrade(version);
         subject.install(&policies, Stamp(0));
-        let meters = [&policies[0], &policies[1]].map(Meter::new);
+        let mut meters = [&policies[0], &policies[1]].map(Meter::new);
+        meters.iter_mut().for_each(|meter| meter.set_version(version));
         let subscriber = Subscriber::new(&key_text(0));
         let (added, open, cases) = Default::default();
         Customer {
@@ -79,6 +83,7 @@ impl Customer {
             added,
             erased: [0; 2],
             first_id: 0,
+            has_reset_debt: [false; 2],
             is_synced: false,
             newest_lot: 3,
             open,
@@ -102,6 +107,10 @@ impl Customer {
         self.subject.shard().key_credits(Stamp(self.now), self.policies[i].id, fingerprint(i, 0), &key_text(0)).unwrap()
     }
 
+    fn is_version_7(&self) -> bool {
+        self.subject.shard().version() >= ShardVersion::PARTIAL_VOIDS
+    }
+
     fn step(&mut self) {
         let i = usize::from(self.random.one_in(4));
         let (policy, key) = (self.policies[i].id, fingerprint(i, 0));
@@ -115,10 +124,14 @@ impl Customer {
             39..=42 => {
                 let units = self.random.up_to(22) as i64 - 8;
                 let (_, decision) = self.run_named(ShardCommand::Adjust { policy, key, units, window: None });
+                let before = self.meters[i].running().used;
                 self.meters[i].adjust(units);
+                let given_back = (units < 0 && self.is_version_7()).then(|| before - self.meters[i].running().used);
+                assert_eq!(decision.given_back().map(u128::from), given_back);
                 self.compare_answer(i, &decision.limits[0]);
             }
             43 => {
+                self.has_reset_debt[i] |= self.credits(i).balance < 0;
                 let cleared = self.run(ShardCommand::clear(policy, key)).1.cleared().unwrap_or(0);
                 assert_eq!(u128::from(cleared), self.meters[i].reset());
             }
@@ -135,6 +148,10 @@ impl Customer {
             48 => self.subject.restart(),
             49 => self.sync(),
             50 if self.random.one_in(3) => self.erase(),
+            51 if !self.is_version_7() && self.random.one_in(3) => {
+                self.subject.upgrade(ShardVersion::NEWEST);
+                self.meters.iter_mut().for_each(|meter| meter.set_version(ShardVersion::NEWEST));
+            }
             _ => (0..16).for_each(|_| drop(self.subject.operate(Stamp(self.now), ShardCommand::Tick))),
         }
         (0..2).for_each(|i| self.compare(i));
@@ -187,6 +204,10 @@ impl Customer {
             1 | 2 => add.expires(Stamp(self.now + self.random.pick(&[-1, 0, 1, MINUTE, TTL.0, DAY, 50 * DAY]))),
             3 | 4 => add,
             _ => CreditChange::void(key_text(0), id),
+        };
+        let change = match self.is_version_7() && self.random.one_in(4) {
+            true => CreditChange::partial_void(key_text(0), change.id, 1 + self.random.up_to(9)),
+            false => change,
         };
         let (_, answer) = self.run(ShardCommand::credit(self.policies[i].id, fingerprint(i, 0), change.clone()));
         assert_eq!(answer.credited(), self.meters[i].credit(&change));
@@ -248,6 +269,7 @@ impl Customer {
 
     fn check_and_refund(&mut self, i: usize) {
         let before = [0, 1].map(|i| self.credits(i).balance);
+        let worth = [0, 1].map(|i| self.worth(i));
         let earlier = self.open.len();
         self.check(i);
         for open in self.open.split_off(earlier) {
@@ -255,7 +277,17 @@ impl Customer {
             self.cases.extend((self.credits(i).balance < before[i]).then_some("refund at once"));
             self.correct(open, 0);
             assert!(self.credits(i).balance >= before[i], "a check that was refunded at once has lowered the balance");
+            if self.is_version_7() {
+                assert_eq!(self.worth(i), worth[i], "a check that was refunded at once has left a trace");
+            }
         }
+    }
+
+    /// Returns the free allowance plus the balance.
+    fn worth(&self, i: usize) -> i64 {
+        let running = self.rows(i).pop().unwrap();
+        let free = running.limit.map_or(0, |limit| limit.saturating_sub(running.used - running.from_credits));
+        free as i64 + self.credits(i).balance
     }
 
     fn correct_any(&mut self) {
@@ -378,6 +410,12 @@ impl Customer {
         let (meter, credits) = (&self.meters[i], self.credits(i));
         assert_eq!(Vec::from_iter(self.rows(i).iter().map(total)), meter.totals());
         assert_eq!(credits.lots, meter.wallet().lots());
+        let owed = Vec::from_iter(self.rows(i).iter().map(|row| row.owed));
+        assert!(owed.iter().sum::<u64>() <= credits.balance.min(0).unsigned_abs(), "{owed:?} is more than the debt");
+        // No row shows a total that was reset, so its debt passes to the final ones.
+        if !self.has_reset_debt[i] {
+            assert_eq!(owed, meter.owed());
+        }
         assert_eq!(credits.balance, meter.wallet().balance(self.now.into()));
         let gone = self.spent_or_lost(i) + self.erased[i];
         assert_eq!(self.added[i] as i64, credits.balance + gone, "the credits do not add up");
@@ -391,7 +429,7 @@ fn lost(credits: &KeyCredits) -> u64 {
 #[test]
 fn credits_add_up_and_equal_those_of_the_model() {
     let mut counts = BTreeMap::<&str, u64>::new();
-    for seed in 0..if std::env::var_os("QUORATE_LONG").is_some() { 10_000 } else { 100 } {
+    for seed in 0..if std::env::var_os("QUORATE_LONG").is_some() { 10_000 } else { 200 } {
         let mut customer = Customer::new(seed);
         let run = std::panic::AssertUnwindSafe(|| (0..150).for_each(|_| customer.step()));
         let is_correct = std::panic::catch_unwind(run).is_ok();
@@ -401,4 +439,31 @@ fn credits_add_up_and_equal_those_of_the_model() {
         }
     }
     assert!(counts.len() == 7 && counts.values().all(|count| *count >= 10), "{counts:?}");
+}
+
+#[test]
+fn order_and_repeats_of_adds_and_voids_do_not_matter() {
+    for seed in 0..200 {
+        let mut random = Random::new(4 * seed + 1);
+        let mut changes = Vec::new();
+        let mut expected = 0;
+        for id in ["a", "b", "c"] {
+            let units = 1 + random.up_to(20);
+            let parts = Vec::from_iter((0..random.up_to(3)).map(|_| 1 + random.up_to(22)));
+            let is_voided = random.one_in(4);
+            changes.push(CreditChange::add(key_text(0), id, units));
+            changes.extend(parts.iter().map(|part| CreditChange::partial_void(key_text(0), id, *part)));
+            changes.extend(is_voided.then(|| CreditChange::void(key_text(0), id)));
+            expected += if is_voided { 0 } else { units.saturating_sub(parts.into_iter().max().unwrap_or(0)) };
+        }
+        let mut customer = Customer::new(4 * seed + 1);
+        while !changes.is_empty() {
+            let at = random.up_to(changes.len() as u64 - 1) as usize;
+            let change = if random.one_in(3) { changes[at].clone() } else { changes.remove(at) };
+            customer.now += random.up_to(1) as i64;
+            let (_, answer) = customer.run(ShardCommand::credit(customer.policies[0].id, fingerprint(0, 0), change));
+            assert!(answer.credited().is_some_and(|credited| credited.balance >= 0), "{answer:?}");
+        }
+        assert_eq!(customer.credits(0).balance, expected as i64, "{}", customer.trace.join("\n"));
+    }
 }

@@ -40,14 +40,70 @@ fn assert_invalid(answer: Answer, part: &str) {
 }
 
 #[test]
-fn key_has_at_most_64_lots_with_units() {
+fn key_has_a_bounded_number_of_lots_with_units() {
+    for (version, most) in [(ShardVersion::CREDITS, 64), (ShardVersion::NEWEST, 1_024)] {
+        let mut fixture = Fixture::at(version, &[PREPAID]);
+        fixture.apply(fixture.batch(CommandList::of((0..most).map(|id| add(&id.to_string(), 1)))));
+        assert_invalid(fixture.operate(add("more", 5)), &format!("{most} lots"));
+        assert_eq!(credited(fixture.operate(add("63", 1))), (false, 0, most));
+        assert_eq!(credited(fixture.operate(void("unknown"))), (true, 0, most));
+        spend(&mut fixture, 11);
+        assert_eq!(credited(fixture.operate(add("more", 5))), (true, 5, most + 4));
+    }
+}
+
+fn partial_void(id: &str, units: u64) -> ShardCommand {
+    ShardCommand::credit(POLICY, fingerprint(0, 0), CreditChange::partial_void(key_text(0), id, units))
+}
+
+#[test]
+fn partial_void_collects_from_returns_and_causes_no_debt() {
+    let mut fixture = Fixture::new(&PREPAID.replace("10", "0"));
+    fixture.operate(add("pack", 1_000));
+    let refund = spend(&mut fixture, 900);
+    fixture.now += 1;
+    assert_eq!(credited(fixture.operate(partial_void("pack", 400))), (true, 100, 0));
+    assert_eq!(credited(fixture.operate(partial_void("pack", 300))), (false, 0, 0));
+    fixture.operate(add("other", 7));
+    fixture.operate(refund);
+    let lot = fixture.shard.key_credits(Stamp(0), POLICY, fingerprint(0, 0), "").unwrap().lots.remove(0);
+    assert_eq!(
+        (lot.spent(), lot.lost, lot.left, lot.void_units, lot.added_at),
+        (0, 400, 600, Some(400), Some(Stamp(0)))
+    );
+    assert_invalid(fixture.operate(partial_void("pack", 0)), "a partial void takes back 1 to");
+
+    let mut fixture = Fixture::at(ShardVersion::CREDITS, &[PREPAID]);
+    let refused = fixture.shard.apply_command(Term(1), Index(3), Stamp(0), &partial_void("pack", 1));
+    assert_invalid(refused.answer, "cluster version 7");
+}
+
+#[test]
+fn refund_after_a_raised_limit_returns_allowance_and_not_expired_credits() {
     let mut fixture = Fixture::new(PREPAID);
-    fixture.apply(fixture.batch(CommandList::of((0..64).map(|id| add(&id.to_string(), 1)))));
-    assert_invalid(fixture.operate(add("more", 5)), "64 lots");
-    assert_eq!(credited(fixture.operate(add("63", 1))), (false, 0, 64));
-    assert_eq!(credited(fixture.operate(void("unknown"))), (true, 0, 64));
-    spend(&mut fixture, 11);
-    assert_eq!(credited(fixture.operate(add("more", 5))), (true, 5, 68));
+    let gift = CreditChange::add(key_text(0), "gift", 50).expires(Stamp(MINUTE));
+    fixture.operate(ShardCommand::credit(POLICY, fingerprint(0, 0), gift));
+    spend(&mut fixture, 60);
+    fixture.now = MINUTE;
+    fixture.install(&PREPAID.replace("10", "100"));
+    let refund = spend(&mut fixture, 40);
+    fixture.operate(refund);
+    let total = usage(&fixture, 0).remove(0);
+    assert_eq!((total.used, total.from_credits), (60, 50));
+}
+
+#[test]
+fn final_total_owes_until_a_lot_pays() {
+    let mut fixture = Fixture::new(PREPAID);
+    fixture.operate(add("a", 3));
+    for units in [18, 14] {
+        named(&mut fixture, 0, ShardCommand::Adjust { policy: POLICY, key: fingerprint(0, 0), units, window: None });
+        fixture.now += 2 * DAY;
+    }
+    let owed = |fixture: &Fixture| Vec::from_iter(usage(fixture, 0).iter().map(|row| (row.from_credits, row.owed)));
+    assert_eq!(owed(&fixture), [(8, 5), (4, 4), (0, 0)]);
+    fixture.operate(add("b", 6));
+    assert_eq!(owed(&fixture), [(8, 0), (4, 3), (0, 0)]);
 }
 
 #[test]
@@ -162,9 +218,9 @@ fn wallet_with_one_lot_has_a_fixed_size_and_is_freed() {
     let record = fixture.shard.usage().log_bytes;
     assert_eq!(record, 453);
     fixture.operate(add("payment1", 5));
-    assert_eq!(fixture.shard.usage().log_bytes - record, 152);
+    assert_eq!(fixture.shard.usage().log_bytes - record, 232);
     spend(&mut fixture, 5);
-    assert_eq!(fixture.shard.usage().log_bytes - record, 184);
+    assert_eq!(fixture.shard.usage().log_bytes - record, 280);
     fixture.now = 41 * DAY;
     fixture.sweep();
     assert_eq!((fixture.shard.keys(), fixture.shard.usage().log_bytes), (0, 0));

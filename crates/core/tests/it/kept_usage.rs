@@ -31,6 +31,27 @@ fn key_keeps_400_totals_for_400_days() {
 }
 
 #[test]
+fn known_key_in_a_full_shard_drops_its_oldest_totals_and_is_served() {
+    let policy = "algorithm = 'fixed_window', limit = 999, window = '1m', record_usage = true, keep_usage = '1d'";
+    let mut fixture = Fixture::new(policy);
+    let text = key_text(0);
+    for cost in 1..=12 {
+        if cost == 8 {
+            fixture.operate(ShardCommand::Bounds(Bounds { log_bytes: 1, ..Bounds::default() }));
+        }
+        for _ in 0..2 {
+            let command = ShardCommand::Check(check(0, cost)).named(|_, _| Some(text.as_bytes()));
+            fixture.index += 1;
+            let result = fixture.shard.apply_command(Term(1), Index(fixture.index), Stamp(fixture.now), &command);
+            assert!(matches!(result.answer, Answer::Decision(Decision { allowed: true, .. })), "{result:?}");
+        }
+        fixture.now += MINUTE;
+    }
+    let kept = Vec::from_iter(usage(&fixture, 0).iter().map(|row| row.used / 2));
+    assert_eq!((kept, fixture.shard.dropped_totals().0), (vec![6, 7, 8, 9, 10, 11, 12, 0], 5));
+}
+
+#[test]
 fn first_keep_usage_under_40_days_warns_of_discarded_totals() {
     let policy = |days: Option<i64>| {
         let mut policy = PolicyDef::new("p", AlgorithmDef::FixedWindow { limit: 1, window: Micros(DAY) });

@@ -24,6 +24,7 @@ use quorate_http::throttle::Throttle;
 use super::config::Limit;
 use super::request_limits::{Action, Hit, Outcome, RequestLimits};
 use super::reservations::{self, Reserved};
+use super::unpaid::UnpaidKeys;
 
 /// Returns whether `requested` can be charged with [`at_once`].
 pub(super) fn is_one_check(requested: &RequestLimits, admits_all: bool) -> bool {
@@ -36,7 +37,7 @@ pub(super) fn is_one_check(requested: &RequestLimits, admits_all: bool) -> bool 
 }
 
 /// Charges all hits or none.
-pub(super) async fn at_once(client: &Client, hits: &mut [Hit]) -> Result<(), Error> {
+pub(super) async fn at_once(client: &Client, unpaid: &UnpaidKeys, hits: &mut [Hit]) -> Result<(), Error> {
     if hits.is_empty() {
         return Ok(());
     }
@@ -46,7 +47,10 @@ pub(super) async fn at_once(client: &Client, hits: &mut [Hit]) -> Result<(), Err
         check = check.max_delay(Duration::ZERO);
     }
     let result = check.await;
-    hits.iter_mut().for_each(|hit| record(hit, result.as_ref(), names_policy));
+    for hit in hits {
+        record(hit, result.as_ref(), names_policy);
+        unpaid.review(hit);
+    }
     result.map(drop).or_else(unless_denial)
 }
 
@@ -55,10 +59,11 @@ pub(super) async fn at_once(client: &Client, hits: &mut [Hit]) -> Result<(), Err
 pub(super) async fn in_steps(
     client: &Client,
     limits: Option<&Limits>,
+    unpaid: &UnpaidKeys,
     requested: &mut RequestLimits,
     admits_all: bool,
 ) -> Result<(), Error> {
-    let mut steps = Steps { client, limits, admits_all, grants: Vec::new(), failure: None };
+    let mut steps = Steps { client, limits, unpaid, admits_all, grants: Vec::new(), failure: None };
     let settled = join_all(requested.settlements.iter().map(|settlement| settlement.run(steps.limits()))).await;
     settled.into_iter().collect::<Result<(), _>>()?;
     for round in rounds(&requested.hits) {
@@ -112,6 +117,7 @@ fn rounds(hits: &[Hit]) -> Vec<Vec<usize>> {
 struct Steps<'a> {
     client: &'a Client,
     limits: Option<&'a Limits>,
+    unpaid: &'a UnpaidKeys,
     admits_all: bool,
     /// The charges to refund if the request is not admitted.
     grants: Vec<Grant>,
@@ -160,7 +166,10 @@ impl<'a> Steps<'a> {
         for (group, result) in checks.into_iter().chain(reserving).zip(results) {
             let names_policy = group.iter().any(|at| hits[*at].names_policy());
             let decided = result.as_ref().map(|(decision, _)| decision);
-            group.iter().for_each(|at| record(&mut hits[*at], decided, names_policy));
+            for at in &group {
+                record(&mut hits[*at], decided, names_policy);
+                self.unpaid.review(&mut hits[*at]);
+            }
             match result {
                 Ok((decision, reserved)) if decision.allowed && hits[group[0]].action == Action::Charge => {
                     self.grants.push(Grant { group, decision, reserved });
@@ -225,7 +234,7 @@ fn to_check<'a>(hits: &'a [Hit], group: &[usize]) -> CheckSpec<'a> {
         // Envoy cannot delay a request, so a leaky bucket must not queue it.
         check = check.max_delay(Duration::ZERO);
     }
-    if members().all(is_peek) { check.peek() } else { check }
+    if members().all(|hit| is_peek(hit) || hit.action == Action::Predict) { check.peek() } else { check }
 }
 
 fn is_peek(hit: &Hit) -> bool {

@@ -27,6 +27,7 @@ mod settings;
 mod stats;
 #[cfg(test)]
 mod tests;
+mod unpaid;
 mod window;
 mod xds;
 
@@ -51,6 +52,7 @@ use self::reservations::Settlement;
 use self::response::Answer;
 pub use self::settings::Settings;
 use self::stats::Stats;
+use self::unpaid::UnpaidKeys;
 pub use self::window::POLICIES;
 use crate::missing::MissingPolicies;
 
@@ -77,6 +79,7 @@ struct Shared {
     steps: Arc<Semaphore>,
     stats: Stats,
     failure_log: Throttle,
+    unpaid: UnpaidKeys,
 }
 
 /// Marks a response of the rate limit service as a denial, which its status does not show.
@@ -125,6 +128,7 @@ impl Rls {
             steps,
             stats,
             failure_log,
+            unpaid: UnpaidKeys::default(),
         }));
         if rls.0.subscription.is_some() {
             tracing::info!("Envoy's rate limit service waits for its rules from the xDS server");
@@ -202,11 +206,11 @@ impl Rls {
 
     async fn charge(&self, request: &RateLimitRequest) -> Result<RequestLimits, CallError> {
         let Shared { settings, client, config, stats, .. } = &*self.0;
-        let mut requested = RequestLimits::new(request, config.load().as_deref(), settings, stats)?;
-        requested.charge_credits_only_if_admitted(|policy| client.has_credits(policy));
+        let has_credits = |policy: &str| client.has_credits(policy);
+        let mut requested = RequestLimits::new(request, config.load().as_deref(), settings, stats, has_credits)?;
         let admits_all = settings.shadow_mode;
         if charge::is_one_check(&requested, admits_all) {
-            charge::at_once(client, &mut requested.hits).await?;
+            charge::at_once(client, &self.0.unpaid, &mut requested.hits).await?;
             return Ok(requested);
         }
         // The steps get their own task, because Envoy cancels a call when its timeout passes.
@@ -216,10 +220,11 @@ impl Rls {
         }
         let calls = requested.hits.len() + requested.settlements.iter().map(Settlement::len).sum::<usize>();
         let permits = self.0.steps.clone().try_acquire_many_owned(calls as u32);
-        let (permits, client) = (permits.map_err(|_| CallError::Overloaded)?, client.clone());
+        let (permits, shared) = (permits.map_err(|_| CallError::Overloaded)?, Arc::clone(&self.0));
         let steps = tokio::spawn(async move {
             let _permits = permits;
-            charge::in_steps(&client, limits.as_ref(), &mut requested, admits_all).await.map(|()| requested)
+            let Shared { client, unpaid, .. } = &*shared;
+            charge::in_steps(client, limits.as_ref(), unpaid, &mut requested, admits_all).await.map(|()| requested)
         });
         Ok(steps.await??)
     }

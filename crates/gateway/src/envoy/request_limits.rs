@@ -44,6 +44,8 @@ pub(super) struct Hit {
     /// The time to live, if the cost is reserved. The action is then `Charge`.
     pub(super) reserve: Option<Duration>,
     pub(super) action: Action,
+    /// Whether the cost is the descriptor's own, under credits, and the rule does not say if that is a price.
+    pub(super) may_be_past_use: bool,
     /// `None` if the descriptor has its own limit.
     pub(super) rule: Option<Arc<Rule>>,
     pub(super) is_quota: bool,
@@ -62,6 +64,8 @@ pub(super) enum Action {
     Ask,
     /// Subtracts the cost.
     GiveBack,
+    /// Counts nothing, and asks whether the cost would fit.
+    Predict,
 }
 
 /// The state of a hit's counter.
@@ -95,7 +99,27 @@ impl Hit {
     }
 
     pub(super) fn is_past_use(&self) -> bool {
-        self.rule.as_ref().is_some_and(|rule| rule.is_past_use)
+        self.rule.as_ref().is_some_and(|rule| rule.is_past_use == Some(true))
+    }
+
+    /// Makes a hit in shadow mode change nothing, because a customer has paid for its credits.
+    fn spare_credits(&mut self) {
+        if self.action == Action::GiveBack {
+            self.cost = 0;
+        }
+        if self.action != Action::Ask {
+            (self.action, self.reserve) = (Action::Predict, None);
+        }
+    }
+
+    /// Turns a report under credits into a charge, unless its rule has `past_use`. Otherwise a denied request would be paid
+    /// for.
+    fn charge_only_if_admitted(&mut self) {
+        self.may_be_past_use =
+            self.rule.as_ref().is_some_and(|rule| rule.is_past_use.is_none() && rule.reserve.is_none());
+        if self.action == Action::Report && !self.is_past_use() {
+            self.action = Action::Charge;
+        }
     }
 
     pub(super) fn names_policy(&self) -> bool {
@@ -114,6 +138,7 @@ impl RequestLimits {
         config: Option<&Config>,
         settings: &Settings,
         stats: &Stats,
+        has_credits: impl Fn(&str) -> bool,
     ) -> Result<RequestLimits, CallError> {
         validate(request)?;
         let count = request.descriptors.len();
@@ -146,7 +171,18 @@ impl RequestLimits {
             }
         }
         requested.hits.retain(|hit| !hit.rule.as_ref().is_some_and(|rule| replaced.contains(&*rule.name)));
+        let has_credits = |hit: &Hit| hit.names_policy() && has_credits(hit.limit.policy());
+        for hit in &mut requested.hits {
+            if (settings.shadow_mode || hit.is_shadow()) && has_credits(hit) {
+                hit.spare_credits();
+            }
+        }
         requested.link_plain_keys();
+        for hit in &mut requested.hits {
+            if matches!(hit.action, Action::Report | Action::Ask) && has_credits(hit) {
+                hit.charge_only_if_admitted();
+            }
+        }
         requested.has_free_quota =
             settings.quota_mode && requested.hits.len() + requested.settlements.len() + unlimited < count;
         Ok(requested)
@@ -170,16 +206,6 @@ impl RequestLimits {
             let first = &mut self.hits[first];
             (first.floor, first.reserve, first.cost) =
                 (first.floor.max(floor), first.reserve.max(reserve), first.cost.max(cost));
-        }
-    }
-
-    /// Turns reports under policies with credits into charges, unless their rules have `past_use`. Otherwise a denied
-    /// request would be paid for.
-    pub(super) fn charge_credits_only_if_admitted(&mut self, has_credits: impl Fn(&str) -> bool) {
-        for hit in &mut self.hits {
-            if hit.action == Action::Report && !hit.is_past_use() && has_credits(hit.limit.policy()) {
-                hit.action = Action::Charge;
-            }
         }
     }
 
@@ -278,6 +304,7 @@ impl Planner<'_> {
             floor: rule.as_ref().map_or(Floor::NONE, |rule| rule.floor),
             reserve: reserve.map(|reserve| reserve.ttl),
             action,
+            may_be_past_use: false,
             rule,
             is_quota,
             stats,

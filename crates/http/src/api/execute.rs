@@ -182,7 +182,7 @@ impl Executor {
                 let limits = limits().await?;
                 let after = limits.adjust_in_window(&policy, &key, units, window).await?;
                 let state = StateView::new(after.limit, after.remaining, after.used, after.reset_after);
-                Ok(stored(&AdjustedView { state, credits: after.credits }, &limits))
+                Ok(stored(&AdjustedView { state, credits: after.credits, given_back: after.given_back }, &limits))
             }
             Call::Reset { policy, key } => {
                 let ResetOutcome { had_state, cleared, .. } = Box::pin(self.reset(context, &policy, key)).await?;

@@ -114,6 +114,8 @@ pub(super) struct AdjustedView {
     pub(super) state: Option<StateView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) credits: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) given_back: Option<u64>,
 }
 
 #[derive(Serialize)]

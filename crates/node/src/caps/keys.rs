@@ -71,3 +71,6 @@ pub const KEYS_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 const _: () = assert!(OVERRIDES_PER_CALL <= quorate_core::caps::COMMANDS_PER_FRAME);
 const _: () = assert!(RECENT_DENIAL_KEYS.is_power_of_two() && TOP_MAX_KEYS as usize <= HOT_KEYS_PER_SKETCH);
 const _: () = assert!(HOT_KEY_COARSE_SLICE.0 % HOT_KEY_SLICE.0 == 0);
+/// How long health reports a total that was dropped for lack of memory. It outlasts a daily window, so that the advice
+/// stays while the memory is short.
+pub(crate) const DROPPED_TOTALS_ADVICE_TTL: quorate_core::Micros = quorate_core::Micros(2 * 86_400 * 1_000_000);

@@ -74,6 +74,8 @@ impl Feature {
     pub(crate) const REFUNDS_BY_ID: Feature = Feature { version: 6, name: "a refund by request ID" };
     /// Adding, voiding and reading credits.
     pub(crate) const CREDITS: Feature = Feature { version: 6, name: "using credits" };
+    /// Partial voids, and listings of lots.
+    pub(crate) const LOTS: Feature = Feature { version: 7, name: "a partial void or a listing of lots" };
     /// Lifting a block without a reset.
     pub(crate) const UNBLOCK: Feature = Feature { version: 6, name: "unblocking a key" };
     /// Syncing a subscription, and reading its revision.

@@ -298,6 +298,11 @@ fn register_shard_metrics(registry: &mut Registry, status: &v1::NodeStatus) {
         by_shard(status, |replica| ConstCounter::new(replica.evicted)),
     );
     registry.register(
+        "shard_dropped_totals",
+        "Totals of usage dropped before their keep_usage had passed, because the shard had no memory for newer ones",
+        by_shard(status, |replica| ConstCounter::new(replica.dropped_totals)),
+    );
+    registry.register(
         "shard_sessions",
         "Number of open client sessions in the shard",
         gauges(&|replica| replica.sessions),

@@ -128,6 +128,14 @@ impl Replica {
         lag::remaining(self.state.lock().time_lag(), now)
     }
 
+    /// Returns the number of totals that were dropped for lack of memory, if this replica leads and dropped any recently.
+    pub(super) fn recently_dropped_totals(&self) -> u64 {
+        let is_leader = self.group.leads();
+        let shard = self.state.lock();
+        let (count, last_at) = shard.dropped_totals();
+        if is_leader && shard.stamp() < last_at.saturating_add(caps::DROPPED_TOTALS_ADVICE_TTL) { count } else { 0 }
+    }
+
     /// Returns the use of each memory budget.
     pub(super) fn budgets(&self) -> [BudgetStatus; 4] {
         let shard = self.state.lock();
@@ -152,6 +160,7 @@ impl Replica {
             budgets: if state.version() >= ShardVersion::REQUEST_IDS { budgets.into() } else { Vec::new() },
             bounds_generation: state.bounds_generation(),
             evicted: usage.evicted,
+            dropped_totals: state.dropped_totals().0,
             needs_split: needs_split(&state),
             overrides: state.override_count(),
             sessions: usage.sessions,

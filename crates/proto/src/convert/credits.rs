@@ -14,7 +14,11 @@ impl v1::CreditsChangeRequest {
             Expiry::PeriodEnd => Some(WireExpiry::PeriodEnd(true)),
             _ => None,
         };
-        let action = Some(change.units.map_or(Action::Void(true), Action::Add));
+        let action = Some(match (change.units, change.void_units) {
+            (_, Some(units)) => Action::VoidUnits(units),
+            (Some(units), None) => Action::Add(units),
+            (None, None) => Action::Void(true),
+        });
         Self { policy: policy.to_owned(), key: change.key, id: change.id, action, expiry }
     }
 
@@ -26,7 +30,8 @@ impl v1::CreditsChangeRequest {
         let change = match self.action {
             Some(Action::Add(units)) => CreditChange::add(&self.key, &self.id, units),
             Some(Action::Void(true)) => CreditChange::void(&self.key, &self.id),
-            _ => return Err(Malformed::new("action", "missing; set add or void")),
+            Some(Action::VoidUnits(units)) => CreditChange::partial_void(&self.key, &self.id, units),
+            _ => return Err(Malformed::new("action", "missing; set add, void or void_units")),
         };
         Ok(match self.expiry {
             Some(WireExpiry::ExpiresUs(at)) => change.expires(Stamp(at)),
@@ -54,9 +59,9 @@ impl From<v1::CreditsChangeResponse> for Credited {
 
 impl From<KeyCredits> for v1::KeyCredits {
     fn from(KeyCredits { key, balance, lots, .. }: KeyCredits) -> Self {
-        let lot = |CreditLot { id, units, left, lost, expires, voided_at, .. }| {
-            let [expires_us, voided_at_us] = [expires, voided_at].map(|at| at.map(|at| at.0));
-            v1::CreditLot { id, units, left, lost, expires_us, voided_at_us }
+        let lot = |CreditLot { id, units, left, lost, expires, voided_at, added_at, void_units, .. }| {
+            let [expires_us, voided_at_us, added_at_us] = [expires, voided_at, added_at].map(|at| at.map(|at| at.0));
+            v1::CreditLot { id, units, left, lost, expires_us, voided_at_us, added_at_us, void_units }
         };
         Self { key, balance, lots: lots.into_iter().map(lot).collect() }
     }
@@ -80,5 +85,7 @@ fn lot_from_wire(wire: v1::CreditLot) -> CreditLot {
     lot.lost = wire.lost;
     lot.expires = wire.expires_us.map(Stamp);
     lot.voided_at = wire.voided_at_us.map(Stamp);
+    lot.added_at = wire.added_at_us.map(Stamp);
+    lot.void_units = wire.void_units;
     lot
 }

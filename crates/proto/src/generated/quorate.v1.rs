@@ -2861,6 +2861,10 @@ pub struct ReplicaStatus {
     /// Increases when the bounds of the budgets change. It is 0 until they first follow use.
     #[prost(uint64, tag = "28")]
     pub bounds_generation: u64,
+    /// The number of totals that the replica has dropped since its start, before their `keep_usage` had passed, because
+    /// their policy had no memory for newer ones.
+    #[prost(uint64, tag = "29")]
+    pub dropped_totals: u64,
 }
 /// One memory budget of a replica, in keys or bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10136,6 +10140,9 @@ pub struct LimitsAdjustResponse {
     /// As in `LimitAnswer`.
     #[prost(int64, optional, tag = "6")]
     pub credits: ::core::option::Option<i64>,
+    /// For a negative adjustment, the units by which it has lowered the key's usage. Absent below cluster version 7.
+    #[prost(uint64, optional, tag = "7")]
+    pub given_back: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewResponse {
@@ -12619,6 +12626,10 @@ pub struct WindowUsage {
     /// The part of `used` that has come from credits, or is owed. Absent if it is 0 and the policy has no `credits`.
     #[prost(uint64, optional, tag = "10")]
     pub from_credits: ::core::option::Option<u64>,
+    /// The part of `from_credits` that no lot has paid yet. It falls when one does, even in a final total. Absent if
+    /// `from_credits` is, and from nodes up to release 0.5.0.
+    #[prost(uint64, optional, tag = "11")]
+    pub owed: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreditsChangeRequest {
@@ -12631,7 +12642,7 @@ pub struct CreditsChangeRequest {
     #[prost(string, tag = "3")]
     pub id: ::prost::alloc::string::String,
     /// Required.
-    #[prost(oneof = "credits_change_request::Action", tags = "4, 5")]
+    #[prost(oneof = "credits_change_request::Action", tags = "4, 5, 8")]
     pub action: ::core::option::Option<credits_change_request::Action>,
     /// If absent, an added lot does not expire.
     #[prost(oneof = "credits_change_request::Expiry", tags = "6, 7")]
@@ -12648,6 +12659,10 @@ pub mod credits_change_request {
         /// If true, ends the lot. If it has not been added yet, adding it will do nothing.
         #[prost(bool, tag = "5")]
         Void(bool),
+        /// Takes back 1 to 10^12 of the lot's units in all: the largest number received counts. It takes what the lot has left,
+        /// and the rest from units that later return to it. Needs cluster version 7.
+        #[prost(uint64, tag = "8")]
+        VoidUnits(u64),
     }
     /// If absent, an added lot does not expire.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
@@ -12661,7 +12676,8 @@ pub mod credits_change_request {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreditsChangeResponse {
-    /// False for a repeat, for an add whose ID was voided, and for a void of an expired lot.
+    /// False for a repeat, for an add whose ID was voided, for a void of an expired lot, and for a partial void that is no
+    /// larger than an earlier one.
     #[prost(bool, tag = "1")]
     pub changed: bool,
     /// The units by which an add has raised the balance, or a void has lowered it.
@@ -12678,7 +12694,7 @@ pub struct KeyCredits {
     /// The units that the key's live lots have left, minus its debt.
     #[prost(int64, tag = "2")]
     pub balance: i64,
-    /// The lots whose IDs are still kept, in spending order. `CreditsList` leaves them out.
+    /// The lots whose IDs are still kept, in spending order. `CreditsList` has them only on request.
     #[prost(message, repeated, tag = "3")]
     pub lots: ::prost::alloc::vec::Vec<CreditLot>,
 }
@@ -12692,13 +12708,19 @@ pub struct CreditLot {
     /// The units that can still be spent.
     #[prost(uint64, tag = "3")]
     pub left: u64,
-    /// The units that were lost to the lot's expiry or void.
+    /// The units that were lost to the lot's expiry or voids.
     #[prost(uint64, tag = "4")]
     pub lost: u64,
     #[prost(int64, optional, tag = "5")]
     pub expires_us: ::core::option::Option<i64>,
     #[prost(int64, optional, tag = "6")]
     pub voided_at_us: ::core::option::Option<i64>,
+    /// Absent if the lot was added below cluster version 7, or has not been added.
+    #[prost(int64, optional, tag = "7")]
+    pub added_at_us: ::core::option::Option<i64>,
+    /// The units of the lot's largest partial void.
+    #[prost(uint64, optional, tag = "8")]
+    pub void_units: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreditsListRequest {
@@ -12713,6 +12735,9 @@ pub struct CreditsListRequest {
     pub page_size: u32,
     #[prost(string, tag = "4")]
     pub page_token: ::prost::alloc::string::String,
+    /// List each key's lots too. Needs cluster version 7.
+    #[prost(bool, tag = "5")]
+    pub with_lots: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreditsListResponse {
@@ -12721,6 +12746,9 @@ pub struct CreditsListResponse {
     /// Empty on the last page.
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
+    /// True if the node has followed `with_lots`. Nodes up to release 0.5.0 ignore it.
+    #[prost(bool, tag = "3")]
+    pub has_lots: bool,
 }
 /// Generated client implementations.
 pub mod plans_client {
@@ -14075,6 +14103,9 @@ pub struct KeysReply {
     /// True if the leader has answered a read without contact with a majority, so that another leader may know more.
     #[prost(bool, tag = "45")]
     pub is_stale: bool,
+    /// With `credited`: the expiry of the lot, if it has one.
+    #[prost(int64, optional, tag = "46")]
+    pub lot_expires_us: ::core::option::Option<i64>,
 }
 /// One shard's knowledge of the correction of a grant.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -5,6 +5,7 @@
 mod access;
 mod backup;
 mod backup_schedule;
+mod bookkeeping;
 mod bootstrap;
 mod chaos;
 mod check_config;

@@ -26,6 +26,7 @@ const REMOVALS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures
 const LAG_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/lag.tar.gz");
 const ENDED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/ended.tar.gz");
 const CREDITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/credits.tar.gz");
+const LOTS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/lots.tar.gz");
 const ROLLBACKS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/rollbacks.tar.gz");
 const HOLDERS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/holders.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
@@ -631,6 +632,30 @@ fn snapshot_in_the_credits_fixture_has_a_synced_change_a_revision_and_tombstones
 #[ignore = "writes tests/fixtures/credits.tar.gz"]
 fn write_credits_fixture() {
     write(CREDITS_FIXTURE, &quorate_law::credits_log().0);
+}
+
+#[test]
+fn snapshot_in_the_lots_fixture_has_partial_voids_beside_a_wallet_of_version_6() {
+    let (_, restored) = verified(LOTS_FIXTURE);
+    let credits = |key| restored.key_credits(restored.stamp(), PolicyId(1), subject::fingerprint(0, key), "").unwrap();
+    assert_eq!([0, 1].map(|key| credits(key).balance), [36, -7]);
+    let lots = credits(0).lots;
+    let lots =
+        Vec::from_iter(lots.iter().map(|lot| (lot.id.as_str(), lot.lost, lot.void_units, lot.added_at.is_some())));
+    let expected = [
+        ("gift", 3, None, false),
+        ("order", 75, Some(90), false),
+        ("disputed", 50, None, false),
+        ("pack", 0, None, true),
+        ("awaited", 0, Some(3), false),
+    ];
+    assert_eq!(lots, expected);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/lots.tar.gz"]
+fn write_lots_fixture() {
+    write(LOTS_FIXTURE, &quorate_law::lots_log().0);
 }
 
 #[test]

@@ -4,6 +4,8 @@
 //! - The acknowledged adds equal the balance, plus the `from_credits` of all totals, plus what was lost.
 //! - The lots are those that were acknowledged. A repeat changes nothing, and neither does an add after its void.
 //! - Only a lot that was voided or has an expiry loses units, and one that has ended has none left.
+//! - A partial void takes exactly its largest number, unless the lot has nothing left.
+//! - The totals owe exactly the key's debt.
 //! - Without an allowance, all use comes from credits. Only an adjustment or an overrun raises a debt.
 //!
 //! The totals and the lots are two reads. A call with an unknown outcome may fall between them, so it bounds the sum.
@@ -30,7 +32,7 @@ pub fn check(accounts: &[Account], coverage: &Coverage) -> CheckResult {
             }
         }
         let lots = steps.last().and_then(|step| step.credits.as_ref()).into_iter().flat_map(|it| &it.lots);
-        for lot in lots.filter(|lot| lot.lost > 0) {
+        for lot in lots.filter(|lot| lot.lost > lot.void_units()) {
             coverage.count(if lot.voided_at_us.is_some() { Fault::CreditsVoided } else { Fault::CreditsExpired });
         }
     }
@@ -44,6 +46,8 @@ struct Lot {
     units: u64,
     expiry: Expiry,
     is_voided: bool,
+    /// The largest partial void.
+    void_units: Option<u64>,
 }
 
 /// The state of one account after the steps so far.
@@ -68,12 +72,15 @@ impl Lot {
         };
         let has_ended = self.is_voided || listed.expires_us.is_some_and(|at| at <= now);
         let may_have_ended = self.is_voided || listed.expires_us.is_some();
+        let due = self.void_units.unwrap_or(0);
         has_expiry
             && listed.units == self.units
             && listed.left + listed.lost <= self.units
             && (self.is_voided || listed.voided_at_us.is_none())
             && (!has_ended || listed.left == 0)
-            && (may_have_ended || listed.lost == 0)
+            && listed.void_units == self.void_units
+            && (may_have_ended || listed.lost <= due)
+            && (listed.left == 0 || listed.lost == due)
     }
 }
 
@@ -123,14 +130,27 @@ impl Audit {
     /// Records `change`. Returns whether it may have had an effect.
     fn acknowledge(&mut self, change: &CreditChange) -> bool {
         let Some(lot) = self.lots.get_mut(&change.id) else {
-            let lot =
-                Lot { units: change.units.unwrap_or(0), expiry: change.expiry, is_voided: change.units.is_none() };
+            let is_voided = change.units.is_none() && change.void_units.is_none();
+            let lot = Lot {
+                units: change.units.unwrap_or(0),
+                expiry: change.expiry,
+                is_voided,
+                void_units: change.void_units,
+            };
             self.lots.insert(change.id.clone(), lot);
             self.coverage.add(Fault::CreditsAdded, change.units.is_some().into());
             return true;
         };
-        if change.units.is_none() {
-            return !std::mem::replace(&mut lot.is_voided, true);
+        if change.void_units.is_some() {
+            let is_larger = change.void_units > lot.void_units;
+            lot.void_units = lot.void_units.max(change.void_units);
+            self.coverage.add(Fault::CreditsVoidedInPart, is_larger.into());
+            return is_larger;
+        }
+        let Some(units) = change.units else { return !std::mem::replace(&mut lot.is_voided, true) };
+        if lot.units == 0 && !lot.is_voided {
+            (lot.units, lot.expiry) = (units, change.expiry);
+            return true;
         }
         self.coverage.count(if lot.units == 0 { Fault::CreditsVoidedBeforeAdd } else { Fault::CreditsAddedAgain });
         false
@@ -170,6 +190,10 @@ impl Audit {
                 "{added} units were added, but the balance is {}, {spent} were spent, {lost} lost, and {} are unknown",
                 credits.balance, self.unknown
             ));
+        }
+        let owed: i64 = rows.iter().map(|row| row.owed() as i64).sum();
+        if (owed + credits.balance.min(0)).abs() > self.unknown {
+            return Err(format!("the totals owe {owed}, but the balance is {}", credits.balance));
         }
         self.coverage.add(Fault::CreditsSumExact, (self.unknown == 0).into());
         Ok(())

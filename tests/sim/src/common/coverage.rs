@@ -155,6 +155,7 @@ pub enum Fault {
     CreditsAddedAgain,
     CreditsVoided,
     CreditsVoidedBeforeAdd,
+    CreditsVoidedInPart,
     CreditsExpired,
     CreditsOwed,
     CreditsSettledAcrossPeriods,

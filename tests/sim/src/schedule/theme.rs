@@ -258,7 +258,7 @@ impl Theme {
                 ShardVersion::ESCROW
             }
             Theme::Billing => ShardVersion::SUBSCRIPTIONS,
-            Theme::Credits => ShardVersion::CREDITS,
+            Theme::Credits => ShardVersion::PARTIAL_VOIDS,
             Theme::Service => ShardVersion::NEWEST,
             _ => ShardVersion::FIRST,
         }

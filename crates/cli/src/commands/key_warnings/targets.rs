@@ -47,7 +47,7 @@ pub(super) fn of(command: &Command) -> Vec<Target> {
         Command::Override(OverrideCommand::Set(args)) => {
             (Some(&args.policy), &args.key, if args.limit == Some(0) { Purpose::Deny } else { Purpose::Override })
         }
-        Command::Usage(UsageCommand::Get { policy, key })
+        Command::Usage(UsageCommand::Get { policy, key, .. })
         | Command::Credits(
             CreditsCommand::Add { policy, key, .. }
             | CreditsCommand::Void { policy, key, .. }

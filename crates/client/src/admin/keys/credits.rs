@@ -6,7 +6,7 @@ use quorate_proto::{rpc, v1};
 use super::{Page, on_old_nodes};
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 
 impl Admin {
     /// Adds or voids a lot of credits. It is safe to repeat. Clients may serve a
@@ -21,11 +21,15 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the policy does not exist.
-    /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if it has no `credits`, if the ID was added with other units, or
+    /// - [`ErrorKind::NotFound`] if the policy does not exist.
+    /// - [`ErrorKind::Invalid`] if it has no `credits`, if the ID was added with other units, or
     ///   if the key has too many lots.
-    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 6.
+    /// - [`ErrorKind::Conflict`] below cluster version 6, or 7 for a partial void.
     pub async fn credits_change(&self, policy: &str, change: CreditChange) -> Result<Credited, Error> {
+        // The request has no form for an add that is also a partial void.
+        if let Some(problem) = change.problem().filter(|_| change.void_units.is_some()) {
+            return Err(Error::new(ErrorKind::Invalid, problem));
+        }
         let request = v1::CreditsChangeRequest::new(policy, change);
         let answer = self.call(Idempotency::Idempotent, request, rpc::plans::CREDITS_CHANGE).await;
         answer.map(Credited::from).map_err(on_old_nodes)
@@ -52,9 +56,37 @@ impl Admin {
         below: Option<i64>,
         page: Option<&str>,
     ) -> Result<Page<KeyCredits>, Error> {
+        self.list_wallets(policy, below, page, false).await
+    }
+
+    /// Like [`credits_list`](Self::credits_list), with each key's lots.
+    ///
+    /// # Errors
+    /// Also fails with [`ErrorKind::Conflict`] below cluster version 7.
+    pub async fn credits_list_lots(
+        &self,
+        policy: &str,
+        below: Option<i64>,
+        page: Option<&str>,
+    ) -> Result<Page<KeyCredits>, Error> {
+        self.list_wallets(policy, below, page, true).await
+    }
+
+    async fn list_wallets(
+        &self,
+        policy: &str,
+        below: Option<i64>,
+        page: Option<&str>,
+        with_lots: bool,
+    ) -> Result<Page<KeyCredits>, Error> {
         let page_token = page.unwrap_or_default().to_owned();
-        let request = v1::CreditsListRequest { policy: policy.to_owned(), below, page_size: 0, page_token };
+        let request = v1::CreditsListRequest { policy: policy.to_owned(), below, page_size: 0, page_token, with_lots };
         let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_LIST).await.map_err(on_old_nodes)?;
+        if with_lots && !answer.has_lots {
+            let text =
+                "a listing of lots needs cluster version 7; upgrade all nodes, then run `quorate cluster upgrade`";
+            return Err(Error::new(ErrorKind::Conflict, text));
+        }
         Ok(Page::new(answer.balances.into_iter().map(KeyCredits::from).collect(), answer.next_page_token))
     }
 }

@@ -62,6 +62,9 @@ pub struct KeyUsage {
     pub used: u64,
     /// The part of `used` that has come from credits, or is owed. It is `None` if it is 0 and the policy has no `credits`.
     pub from_credits: Option<u64>,
+    /// The part of `from_credits` that no lot has paid yet. It falls when one does, even in a final total. It is `None` if
+    /// `from_credits` is, and from nodes up to release 0.5.0.
+    pub owed: Option<u64>,
     /// The key's limit, or `None` if it is unlimited. For an ended window, that at its end.
     pub limit: Option<u64>,
     /// Whether the window has ended and its total is final.
@@ -74,8 +77,19 @@ pub struct KeyUsage {
 
 impl KeyUsage {
     fn from_wire(wire: v1::WindowUsage) -> KeyUsage {
-        let v1::WindowUsage { key, plan, start_us, end_us, used, from_credits, limit, ended, closing, incomplete } =
-            wire;
+        let v1::WindowUsage {
+            key,
+            plan,
+            start_us,
+            end_us,
+            used,
+            from_credits,
+            owed,
+            limit,
+            ended,
+            closing,
+            incomplete,
+        } = wire;
         let plan = Some(plan).filter(|plan| !plan.is_empty());
         KeyUsage {
             key,
@@ -84,6 +98,7 @@ impl KeyUsage {
             end: Stamp(end_us),
             used,
             from_credits,
+            owed,
             limit,
             ended,
             closing,

@@ -81,6 +81,7 @@ pub(super) fn adjusted(wire: &v1::LimitsAdjustResponse, replayed: bool) -> Resul
     Ok(Adjusted {
         replayed,
         credits: wire.credits,
+        given_back: wire.given_back,
         limit: wire.limit,
         remaining: wire.remaining,
         used: wire.used.unwrap_or(wire.limit.saturating_sub(wire.remaining)),

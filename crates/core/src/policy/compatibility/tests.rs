@@ -17,6 +17,8 @@ fn doubtful_combinations_get_a_warning() {
         ("window = '23h'", "final_after = '1h'\nrecord_usage = true", None, Some("under a day")),
         (DAILY, "final_after = '1h'\nrecord_usage = true", Some(Micros(DAY.0 / 2)), Some("under a day")),
         (DAILY, "record_usage = true", None, Some("without final_after")),
+        (DAILY, "record_usage = true\ncredits = true", None, None),
+        (DAILY, "record_usage = true\ncredits = true\nmode = 'shadow'", None, Some("spends no credits")),
         (DAILY, "lease = 10", Some(DAY), Some("get no lease")),
         (DAILY, "on_unavailable = 'local'", Some(DAY), Some("knows no plans")),
     ] {

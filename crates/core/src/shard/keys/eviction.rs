@@ -31,7 +31,6 @@ use crate::command::Resize;
 use crate::digest::{Hash, Part};
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
-use crate::limit::UsageRecord;
 use crate::policy::{AlgorithmDef, Mode, OnFull, PolicyDef};
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Stamp};
@@ -146,7 +145,8 @@ impl Keys {
     pub(in crate::shard) fn log_growth(&self, resolved: &ResolvedLimit, reserve: bool) -> u64 {
         let PolicyDef { algorithm, record_usage, .. } = self.installed.policy(resolved.policy_index);
         if *record_usage {
-            let growth = self.table.get(resolved.key).and_then(|entry| entry.state.record().map(UsageRecord::growth));
+            let entry = self.table.get(resolved.key);
+            let growth = entry.and_then(|entry| entry.state.record().map(|record| record.growth(self.version)));
             return growth.unwrap_or(FIRST_RECORD_BYTES);
         }
         let grows = match algorithm {

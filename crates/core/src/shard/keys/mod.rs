@@ -56,6 +56,8 @@ pub(super) struct Keys {
     pub(super) evicted: u64,
     /// For operators only. Not replicated state.
     pub(super) refusals: Refusals,
+    /// The number of totals that were dropped for lack of memory, and the time of the last. Not replicated state.
+    pub(super) dropped_totals: (u64, Stamp),
     /// For the leader's rollbacks only. Not replicated state.
     expiries: Expiries,
     /// Whether the sweep also advances with logical time. Not replicated state: only an offline replay turns it off.
@@ -77,6 +79,7 @@ impl Keys {
             resized: None,
             sweep: Sweep::default(),
             evicted: 0,
+            dropped_totals: (0, Stamp(0)),
             refusals: Refusals::default(),
             expiries: Expiries::default(),
             sweeps_by_time: true,

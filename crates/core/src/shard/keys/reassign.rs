@@ -174,7 +174,7 @@ impl Keys {
         }
         new.carry(&mut state, carried, t);
         if transition.top_up && matches!(to, AlgorithmDef::TokenBucket { .. }) {
-            new.adjust(&mut state, t, -(to.size().saturating_sub(from.size()) as i64));
+            new.adjust(&mut state, t, -(to.size().saturating_sub(from.size()) as i64), self.position);
         }
         new.advance(&mut state, now);
         state

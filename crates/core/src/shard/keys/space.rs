@@ -1,12 +1,13 @@
-//! Finds memory for the commands that never evict: annotations, resets and refunds.
+//! Finds memory for the commands that never evict: annotations, resets, refunds and the ends of windows.
 
 use super::Keys;
 use super::eviction::KEYS_SWEPT_FIRST;
 use super::resolved::ResolvedLimit;
 use super::shares::{Budget, Owner};
 use crate::command::Charge;
-use crate::limit::{State, StateWithMetadata};
+use crate::limit::{State, StateWithMetadata, UsageRecord, WINDOW_BYTES};
 use crate::table::Key;
+use crate::version::ShardVersion;
 
 /// The bytes that the first annotation adds to a key, besides an override.
 const ANNOTATION_BYTES: u64 = 256;
@@ -76,6 +77,19 @@ impl Keys {
                 .then_some(Budget::LogBytes)
         };
         self.secure(resolved.key, lacking)
+    }
+
+    /// Drops the oldest total of a `record` that has just got another, if the policy at index `at` has no memory for both.
+    #[cold]
+    pub(super) fn make_space_for_total(&mut self, at: usize, record: &mut UsageRecord) {
+        if self.version >= ShardVersion::YIELDING_TOTALS
+            && record.has_spare_total()
+            && !self.admits(Budget::LogBytes, at, WINDOW_BYTES)
+        {
+            record.ended.remove(0);
+            record.ended.shrink_to_fit();
+            self.dropped_totals = (self.dropped_totals.0 + 1, self.stamp);
+        }
     }
 
     /// Returns whether a reset fits in the table. Its record normally takes the place of the key. But the key must be

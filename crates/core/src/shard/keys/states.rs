@@ -114,7 +114,11 @@ impl Keys {
             return Loaded { state: self.default_state(resolved, t).into_owned(), origin: None };
         };
         if !self.installed.is_current(at, origin.generation, &state, t) {
+            let totals = state.record().map_or(0, |record| record.ended.len());
             state = self.installed.migrate(at, self.assignment(resolved), origin.generation, state, t);
+            if let Some(record) = state.record_mut().filter(|record| record.ended.len() > totals) {
+                self.make_space_for_total(at, record);
+            }
         }
         Loaded { state, origin: Some(origin) }
     }

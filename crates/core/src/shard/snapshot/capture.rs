@@ -5,9 +5,9 @@ use std::io::{self, Write};
 use super::block::{BLOCK_TARGET_BYTES, BlockWriter, MAGIC};
 use super::keys::KeyWriter;
 use super::sections::{
-    ANNOTATED_KEYS, CREDITED_KEYS, END, FINAL_KEYS, FINAL_VERSION, FRAMES, HEAD, LAG, LATER_VERSION, PLANNED_KEYS,
-    POLICIES, RESETS, SCOPED_TIMELINES, SESSIONS, VERSION, VERSION_6, VERSION_7, put_frame, put_head, put_policies,
-    put_session,
+    ANNOTATED_KEYS, CREDITED_KEYS, END, FINAL_KEYS, FINAL_VERSION, FRAMES, HEAD, LAG, LATER_VERSION, ORDERED_KEYS,
+    PLANNED_KEYS, POLICIES, RESETS, SCOPED_TIMELINES, SESSIONS, VERSION, VERSION_6, VERSION_7, put_frame, put_head,
+    put_policies, put_session,
 };
 use super::{escrow, fractions, idempotency, lineage, past_options, plans};
 use crate::codec::entry::put_lag;
@@ -130,6 +130,7 @@ impl CapturedState {
             put_uint(&mut blocks.payload, ShardVersion::ROLLBACKS.get().into());
             blocks.flush(VERSION_7)?;
             idempotency::write_attempts(&mut blocks, shard)?;
+            keys.write(&mut blocks, ORDERED_KEYS)?;
         }
         blocks.payload.extend_from_slice(&keys.omitted.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

@@ -7,12 +7,13 @@
 //! | [`PLANNED_KEYS`] | 4 | keys of policies with plans, usage records, anchors and first-use windows |
 //! | [`FINAL_KEYS`] | 5 | keys with a forfeited fraction of their own, or with totals that follow their charges |
 //! | [`CREDITED_KEYS`] | 6 | keys with credits, or with more than three final totals |
+//! | [`ORDERED_KEYS`] | 7 | keys whose credits have changed at version 7 |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::block::BlockWriter;
-use super::sections::{ANNOTATED_KEYS, CREDITED_KEYS, FINAL_KEYS, KEYS, PLANNED_KEYS};
+use super::sections::{ANNOTATED_KEYS, CREDITED_KEYS, FINAL_KEYS, KEYS, ORDERED_KEYS, PLANNED_KEYS};
 use crate::codec::state::{get_entry, put_entry};
 use crate::codec::{DecodeError, Reader};
 use crate::digest::{Digest, Sum};
@@ -74,7 +75,9 @@ impl<'a> KeyWriter<'a> {
     }
 
     fn section_of(&self, key: Key, entry: &Entry<'_>) -> u32 {
-        if entry.state.needs_version_6() {
+        if entry.state.needs_version_7() {
+            ORDERED_KEYS
+        } else if entry.state.needs_version_6() {
             CREDITED_KEYS
         } else if entry.state.needs_version_5() {
             FINAL_KEYS
@@ -134,7 +137,8 @@ pub(super) fn read_key(
     if shard.keys.table().has(key) || key.policy > shard.keys.installed.highest() {
         return Ok(false);
     }
-    if entry.state.needs_version_6() != (section == CREDITED_KEYS)
+    if entry.state.needs_version_7() != (section == ORDERED_KEYS)
+        || entry.state.needs_version_6() != (section >= CREDITED_KEYS)
         || (section < CREDITED_KEYS && entry.state.needs_version_5() != (section == FINAL_KEYS))
     {
         return Ok(false);

@@ -15,7 +15,7 @@ use super::sections::{
 };
 use super::sections::{
     ATTEMPTS, CORRECTIONS, CREDIT_OPTIONS, CREDIT_PAST_OPTIONS, CREDITED_KEYS, FINAL_OPTIONS, FINAL_PAST_OPTIONS, LAG,
-    MEMBER_SWEEP, SCOPED_TIMELINES, TIMELINES, VERSION_6, VERSION_7,
+    MEMBER_SWEEP, ORDERED_KEYS, SCOPED_TIMELINES, TIMELINES, VERSION_6, VERSION_7,
 };
 use super::{escrow, idempotency, lineage, plans};
 use crate::codec::entry::get_lag;
@@ -66,7 +66,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=ATTEMPTS).contains(&section) {
+        if (HEAD..=ORDERED_KEYS).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -147,8 +147,9 @@ impl Restorer {
                 }
             }
             PAST_OPTIONS | ANNOTATED_KEYS | LATER_PAST_OPTIONS | PLANNED_KEYS | PAST_FRACTIONS | FINAL_KEYS
-            | FINAL_PAST_OPTIONS | CREDIT_PAST_OPTIONS | CREDITED_KEYS => {
+            | FINAL_PAST_OPTIONS | CREDIT_PAST_OPTIONS | CREDITED_KEYS | ORDERED_KEYS => {
                 let version = match section {
+                    VERSION_7.. => ShardVersion::PARTIAL_VOIDS,
                     VERSION_6.. => ShardVersion::CREDITS,
                     FINAL_VERSION.. => ShardVersion::KEY_FORFEITS,
                     LATER_VERSION.. => ShardVersion::SHARES,

@@ -195,8 +195,8 @@ impl Loader<'_> {
         if (floor.is_some() || reserve.is_some()) && limit.is_none() && self.reader.flag(&fields, "unlimited") {
             self.reader.error(node.line, "an unlimited rule takes neither leave nor reserve");
         }
-        let is_past_use = self.reader.flag(&fields, "past_use");
-        if is_past_use && (reserve.is_some() || fields.get("policy").is_none()) {
+        let is_past_use = fields.get("past_use").map(|_| self.reader.flag(&fields, "past_use"));
+        if is_past_use == Some(true) && (reserve.is_some() || fields.get("policy").is_none()) {
             self.reader.error(node.line, "past_use needs a policy, and takes no reserve");
         }
         let floor: Floor = floor.unwrap_or_default();

@@ -55,8 +55,8 @@ pub(in crate::envoy) struct Rule {
     pub(super) key_entry: Option<usize>,
     pub(in crate::envoy) floor: Floor,
     pub(in crate::envoy) reserve: Option<Reserve>,
-    /// Whether a descriptor's own cost has been used already, so that it may become a debt of credits.
-    pub(in crate::envoy) is_past_use: bool,
+    /// Whether a descriptor's own cost has been used already, so that it may become a debt of credits, if the rule says.
+    pub(in crate::envoy) is_past_use: Option<bool>,
     pub(in crate::envoy) name: String,
     pub(in crate::envoy) replaces: Vec<String>,
     pub(in crate::envoy) is_shadow: bool,

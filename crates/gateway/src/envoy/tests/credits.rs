@@ -11,6 +11,8 @@ policy = [{ name = "wallet", algorithm = "fixed_window", limit = 0, calendar = "
 const PAID: &str = "
   - {key: price, rate_limit: {policy: wallet, key_from: price}}
   - {key: used, rate_limit: {policy: wallet, key_from: used, past_use: true}}
+  - {key: marked, rate_limit: {policy: wallet, key_from: marked, past_use: false}}
+  - {key: trial, shadow_mode: true, rate_limit: {policy: wallet, key_from: trial}}
 ";
 
 #[tokio::test]
@@ -29,4 +31,39 @@ async fn only_past_use_is_charged_despite_a_denial() {
         assert_eq!(service.cluster.credits("wallet", "a").unwrap().balance, balance, "{descriptors}");
     }
     assert!(service.response("price=a").await.response_headers_to_add.is_empty(), "no wait ends the denial");
+}
+
+async fn assert_answers(steps: &[(&str, &str, i64)]) {
+    let service = Service::new(PAID).await;
+    service.cluster.apply_toml(WALLET).unwrap();
+    service.cluster.change_credits("wallet", CreditChange::add("a", "order", 10)).unwrap();
+    for (descriptors, answer, balance) in steps {
+        if *descriptors == "top up" {
+            service.cluster.change_credits("wallet", CreditChange::add("a", "more", 5)).unwrap();
+        } else {
+            assert_eq!(service.ask(descriptors).await, *answer, "{descriptors}");
+        }
+        assert_eq!(service.cluster.credits("wallet", "a").unwrap().balance, *balance, "{descriptors}");
+    }
+}
+
+#[tokio::test]
+async fn key_whose_reported_use_did_not_fit_is_denied_until_it_has_more() {
+    assert_answers(&[
+        ("price=a,+0", "OK 10", 10),
+        ("marked=a,+11", "OVER_LIMIT over", 10),
+        ("price=a,+0", "OK 10", 10),
+        ("price=a,+7", "OK 3", 3),
+        ("price=a,+7", "OVER_LIMIT over", 3),
+        ("price=a,+0", "OVER_LIMIT over", 3),
+        ("marked=a,+0", "OK 3", 3),
+        ("top up", "", 8),
+        ("price=a,+0", "OK 8", 8),
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn shadow_rule_spends_no_credits() {
+    assert_answers(&[("trial=a", "OK 9", 10), ("trial=a,+4", "OK 6", 10), ("trial=a price=a", "OK 9 9", 9)]).await;
 }

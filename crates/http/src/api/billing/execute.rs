@@ -30,7 +30,7 @@ pub(in crate::api) enum BillingCall {
     GetUsage { policy: String, key: String },
     ChangeCredits { policy: String, change: CreditChange },
     GetCredits { policy: String, key: String },
-    ListCredits { policy: String, below: Option<i64>, page: Option<String> },
+    ListCredits { policy: String, below: Option<i64>, with_lots: bool, page: Option<String> },
     Unblock { policy: String, key: String },
     Explain { key: String, policy: Option<String> },
     Erase { key: String, force: bool, dry_run: bool },
@@ -119,7 +119,12 @@ impl BillingCall {
                 json!({ "changed": changed, "units": units, "balance": balance })
             }
             Self::GetCredits { policy, key } => views::balance_and_lots(&admin.credits_get(&policy, &key).await?),
-            Self::ListCredits { policy, below, page } => {
+            Self::ListCredits { policy, below, with_lots: true, page } => {
+                let page = admin.credits_list_lots(&policy, below, page.as_deref()).await?;
+                let balances = Value::from_iter(page.items.iter().map(views::balance_and_lots));
+                json!({ "balances": balances, "next_page": page.next })
+            }
+            Self::ListCredits { policy, below, with_lots: false, page } => {
                 let page = admin.credits_list(&policy, below, page.as_deref()).await?;
                 json!({ "balances": Value::from_iter(page.items.iter().map(views::balance)), "next_page": page.next })
             }

@@ -59,11 +59,12 @@ pub(super) fn plan(plan: &Plan) -> Value {
 }
 
 pub(super) fn usage(row: &KeyUsage) -> Value {
-    let KeyUsage { key, plan, start, end, used, limit, ended, closing, incomplete, from_credits, .. } = row;
+    let KeyUsage { key, plan, start, end, used, limit, ended, closing, incomplete, from_credits, owed, .. } = row;
     let [start, end] = [*start, *end].map(times::format);
     json!({
         "key": key, "plan": plan, "start": start, "end": end, "used": used, "limit": limit, "ended": ended,
         "incomplete": incomplete.then_some(true), "closing": closing.then_some(true), "from_credits": from_credits,
+        "owed": owed,
     })
 }
 
@@ -77,9 +78,12 @@ pub(super) fn balance_and_lots(credits: &KeyCredits) -> Value {
     body
 }
 
-fn lot(CreditLot { id, units, left, lost, expires, voided_at, .. }: &CreditLot) -> Value {
-    let [expires, voided_at] = [*expires, *voided_at].map(|at| at.map(times::format));
-    json!({ "id": id, "units": units, "left": left, "lost": lost, "expires": expires, "voided_at": voided_at })
+fn lot(lot: &CreditLot) -> Value {
+    let [added_at, expires, voided_at] = [lot.added_at, lot.expires, lot.voided_at].map(|at| at.map(times::format));
+    json!({
+        "id": lot.id, "units": lot.units, "spent": lot.spent(), "left": lot.left, "lost": lot.lost, "added_at": added_at,
+        "expires": expires, "voided_at": voided_at, "void_units": lot.void_units,
+    })
 }
 
 /// Describes a change of a plan. It `is_ordered` if it has `as_of`. `own_warnings` follow those of the cluster.

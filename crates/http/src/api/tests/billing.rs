@@ -101,14 +101,20 @@ async fn lot_is_added_once_and_a_void_takes_its_rest() {
         assert_eq!(ok(&api, "credits/add", &add).await, json!({ "changed": changed, "units": units, "balance": 10 }));
     }
     assert_eq!(charge(&api, "wallet", 3).await, 200);
-    let lot = json!({ "id": "order", "units": 10, "left": 7, "lost": 0, "expires": "2027-01-16T08:00:00Z" });
+    let lot = json!({
+        "id": "order", "added_at": "2027-01-15T08:00:00Z", "units": 10, "spent": 3, "left": 7, "lost": 0,
+        "expires": "2027-01-16T08:00:00Z",
+    });
     let credits = ok(&api, "credits/get", &json!({ "policy": "wallet", "key": "acme" })).await;
     assert_eq!(credits, json!({ "key": "acme", "balance": 7, "lots": [lot] }));
     for (below, rows) in [(8, json!([{ "key": "acme", "balance": 7 }])), (7, json!([]))] {
         assert_eq!(ok(&api, "credits/list", &json!({ "policy": "wallet", "below": below })).await["balances"], rows);
     }
+    assert_eq!(ok(&api, "credits/list", &json!({ "policy": "wallet", "lots": true })).await["balances"][0], credits);
+    let part = ok(&api, "credits/void", &json!({ "policy": "wallet", "key": "acme", "id": "order", "units": 2 })).await;
+    assert_eq!(part, json!({ "changed": true, "units": 2, "balance": 5 }));
     let voided = ok(&api, "credits/void", &json!({ "policy": "wallet", "key": "acme", "id": "order" })).await;
-    assert_eq!(voided, json!({ "changed": true, "units": 7, "balance": 0 }));
+    assert_eq!(voided, json!({ "changed": true, "units": 5, "balance": 0 }));
 }
 
 #[tokio::test(start_paused = true)]

@@ -56,7 +56,8 @@ async fn malformed_body_is_refused_with_the_member_at_fault() {
         ("credits/add", with(r#""units": 5"#), "`id` is missing"),
         ("credits/add", with(r#""id": "a", "units": 0"#), "`units` must be an integer from 1 to"),
         ("credits/add", with(r#""id": "a", "units": 5, "expires": "30d""#), "invalid `expires`: expected period-end"),
-        ("credits/void", with(r#""id": "a", "units": 5"#), "unknown member `units`"),
+        ("credits/void", with(r#""id": "a", "units": 0"#), "`units` must be an integer from 1 to"),
+        ("credits/void", with(r#""id": "a", "expires": 5"#), "unknown member `expires`"),
         ("check?cost=5", VALID.to_owned(), "no query parameters"),
     ] {
         let answer = post(&api, &format!("/v1/{path}"), &[], body).await;

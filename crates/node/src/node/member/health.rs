@@ -29,6 +29,18 @@ use crate::shares::{Pressure, ReplicaShares, Totals};
 use crate::{caps, memory};
 
 impl RunningMember {
+    /// Returns advice if the shards that this node leads keep fewer totals than `keep_usage` asks for.
+    fn dropped_totals(&self) -> Option<v1::NodeProblem> {
+        let count: u64 = self.replicas().values().map(Replica::recently_dropped_totals).sum();
+        (count > 0).then(|| {
+            v1::NodeProblem::new(
+                "totals_dropped",
+                format!("its shards have dropped {count} old totals of usage before their `keep_usage` had passed, to make space for new ones"),
+                "export the usage now, and raise `memory.state_bytes` or shorten `keep_usage`",
+            )
+        })
+    }
+
     /// Returns the status of this node and its replicas.
     pub(in crate::node) fn status(&self) -> v1::NodeStatus {
         let mut replicas = vec![status_to_wire(0, &self.control.status())];
@@ -42,7 +54,7 @@ impl RunningMember {
         let pressure = Pressure::of(self.shares());
         let behind = self.time_behind();
         let entries_lost = saved_state::problem(self.metrics.diverged_files.load(Ordering::Relaxed));
-        let of_shards = [time_ahead, lag::advice(behind), lag::problem(behind), entries_lost];
+        let of_shards = [time_ahead, lag::advice(behind), lag::problem(behind), entries_lost, self.dropped_totals()];
         let advice: Vec<_> = self.advice().chain(of_shards.into_iter().flatten()).chain(pressure.advice()).collect();
         let fitness = Some(self.fitness().status(Instant::now()));
         v1::NodeStatus {

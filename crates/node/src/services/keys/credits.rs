@@ -2,15 +2,15 @@
 //!
 //! Invariant: a read follows a commit, so it has every earlier change, and lots expire by the shard's own time.
 
-use quorate_core::{CreditChange, Expiry, PolicyDefs, PolicyId, ShardCommand};
+use quorate_core::{CreditChange, Expiry, PolicyDefs, PolicyId, ShardCommand, Stamp};
 use quorate_proto::convert::keys::{check_key, credit_change, page_size, policy_with_credits};
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
 use super::assignments::time;
 use super::batch::Audited;
-use super::invalid;
 use super::paging::Remaining;
+use super::{credit_log, invalid};
 use crate::auth::Action;
 use crate::control::{ControlState, Feature};
 use crate::services::forward::errors::mismatch;
@@ -24,22 +24,25 @@ impl ServiceCall {
         let v1::CreditsChangeRequest { policy, key, .. } = &request;
         self.access.permit_policy(policy)?;
         let change = credit_change(&request)?;
-        self.validated(|state| ensure_credits(state, policy)).await?;
+        self.validated(|state| ensure_credits(state, policy, change.void_units.is_some())).await?;
         let call = keys_call::Call::Credit(request.clone());
-        let written = self.write_one(key, call, |reply| reply.credited).await?;
-        let result = written.change.as_ref().ok();
+        let written = self.write_one(key, call, |reply| Some((reply.credited?, reply.lot_expires_us))).await?;
+        if let Ok((_, expires_us)) = written.change {
+            credit_log::write(policy, &change, expires_us.map(Stamp));
+        }
+        let result = written.change.as_ref().ok().map(|(credited, _)| credited);
         if written.had_lost_attempt || result.is_some_and(|it| it.changed) {
             let action = if change.units.is_some() { Action::CreditsAdd } else { Action::CreditsVoid };
             let detail = describe(&change, result);
             self.audit_changes(action, [Audited { target: policy, key, detail, is_confirmed: result.is_some() }]);
         }
-        written.change
+        written.change.map(|(credited, _)| credited)
     }
 
     pub(super) async fn get_credits(mut self, request: v1::NamedKey) -> Result<v1::KeyCredits, Status> {
         self.access.permit_policy(&request.policy)?;
         check_key(&request.key)?;
-        self.validated(|state| ensure_credits(state, &request.policy)).await?;
+        self.validated(|state| ensure_credits(state, &request.policy, false)).await?;
         let hash = self.hash_of(&request.key);
         let request = self.request(keys_call::Call::KeyCredits(request));
         let mut reply = self.ask_leader(hash, request, Repeat::Allowed).await.reply?;
@@ -51,12 +54,12 @@ impl ServiceCall {
         request: v1::CreditsListRequest,
     ) -> Result<v1::CreditsListResponse, Status> {
         self.access.permit_policy(&request.policy)?;
-        self.validated(|state| ensure_credits(state, &request.policy)).await?;
+        self.validated(|state| ensure_credits(state, &request.policy, request.with_lots)).await?;
         let mut remaining = Remaining::from_token(request.page_token.as_bytes())?;
         let part =
             v1::CreditsListRequest { page_size: page_size(request.page_size), page_token: String::new(), ..request };
         let balances = self.balances(&mut remaining, &part).await?;
-        Ok(v1::CreditsListResponse { balances, next_page_token: remaining.to_token() })
+        Ok(v1::CreditsListResponse { balances, next_page_token: remaining.to_token(), has_lots: part.with_lots })
     }
 
     /// Returns whether any key has credits or a debt under `policy`.
@@ -77,7 +80,9 @@ impl ServiceCall {
         part: &v1::CreditsListRequest,
     ) -> Result<Vec<v1::KeyCredits>, Status> {
         let ask = |cursor| v1::KeysCall { cursor, ..self.request(keys_call::Call::Balances(part.clone())) };
-        self.page(remaining, part.page_size, ask, |reply| (reply.credits, reply.next_cursor)).await
+        // A shard bounds the lots of one reply, so a page holds no more than that.
+        let size = if part.with_lots { 1 } else { part.page_size };
+        self.page(remaining, size, ask, |reply| (reply.credits, reply.next_cursor)).await
     }
 }
 
@@ -85,9 +90,12 @@ impl ShardLeader<'_> {
     pub(crate) async fn change_credits(&self, request: &v1::CreditsChangeRequest) -> Served {
         let policy = still_with_credits(&self.reader().policies(), &request.policy)?;
         let change = request.change().map_err(invalid)?;
-        let answer =
-            self.change_one(ShardCommand::credit(policy, self.fingerprint(policy, &request.key), change)).await?;
-        Ok(v1::KeysReply { credited: answer.credited().map(Into::into), ..Default::default() })
+        let (key, is_add) = (self.fingerprint(policy, &request.key), change.units.is_some());
+        let answer = self.change_one(ShardCommand::credit(policy, key, change)).await?;
+        // The change is made, so a read that fails, as after a split, must not report an error.
+        let expiry = || self.read(|view| Ok(view.shard.lot_expiry(policy, key, &request.id))).ok().flatten();
+        let lot_expires_us = is_add.then(expiry).flatten().map(|at| at.0);
+        Ok(v1::KeysReply { credited: answer.credited().map(Into::into), lot_expires_us, ..Default::default() })
     }
 
     pub(crate) async fn get_credits(&self, v1::NamedKey { policy, key }: &v1::NamedKey) -> Served {
@@ -102,14 +110,14 @@ impl ShardLeader<'_> {
     pub(crate) async fn list_credits(&self, request: &v1::CreditsListRequest) -> Served {
         let step = self.step(request.page_size, |view, cursor, max| {
             let policy = still_with_credits(view.shard.policy_defs(), &request.policy)?;
-            Ok(view.balances(policy, request.below, cursor, max))
+            Ok(view.balances(policy, request, cursor, max))
         });
         step.await.map(|(credits, reply)| v1::KeysReply { credits, ..reply })
     }
 }
 
-fn ensure_credits(state: &ControlState, name: &str) -> Result<(), Status> {
-    require_feature(state, Feature::CREDITS)?;
+fn ensure_credits(state: &ControlState, name: &str, needs_lots: bool) -> Result<(), Status> {
+    require_feature(state, if needs_lots { Feature::LOTS } else { Feature::CREDITS })?;
     policy_with_credits(state.policy_defs(), name).map(drop)
 }
 
@@ -128,6 +136,7 @@ fn describe(change: &CreditChange, result: Option<&v1::CreditsChangeResponse>) -
     };
     let parts = [
         units.map(|units| format!("units {units}")),
+        change.void_units.map(|units| format!("partial, {units} in all")),
         expiry,
         result.map(|it| format!("balance {}", it.balance)),
         Some(format!("lot {:?}", change.id)),

@@ -6,6 +6,7 @@
 
 mod assignments;
 mod batch;
+mod credit_log;
 mod credits;
 mod erase;
 mod inspect;

@@ -187,6 +187,7 @@ impl ServiceCall {
             reset_after_us: after.map_or(0, |after| us(after.reset_after)),
             used: Some(after.map_or(0, |after| after.used())),
             credits: after.and_then(|after| after.credits()),
+            given_back: decision.given_back(),
             receipt: Some(receipt_to_wire(&receipt)),
         };
         Ok((response, replayed))

@@ -109,10 +109,17 @@ impl ShardView<'_> {
         windows.iter().flatten().map(|window| usage_to_wire(window, policy)).collect()
     }
 
-    /// Lists the balances that are lower than `below`, or all.
-    pub fn balances(&self, policy: PolicyId, below: Option<i64>, cursor: &[u8], max: usize) -> Page<v1::KeyCredits> {
-        let page = self.shard.balances(self.now, policy, start(cursor), max);
-        let selected = page.items.into_iter().filter(|key| below.is_none_or(|below| key.balance < below));
+    /// Lists the balances that `request` selects.
+    pub fn balances(
+        &self,
+        policy: PolicyId,
+        request: &v1::CreditsListRequest,
+        cursor: &[u8],
+        max: usize,
+    ) -> Page<v1::KeyCredits> {
+        let list = if request.with_lots { Shard::lots } else { Shard::balances };
+        let page = list(self.shard, self.now, policy, start(cursor), max);
+        let selected = page.items.into_iter().filter(|key| request.below.is_none_or(|below| key.balance < below));
         to_page(selected.map(v1::KeyCredits::from), page.next)
     }
 }
@@ -134,6 +141,7 @@ fn is_notable(status: &KeyStatus) -> bool {
 }
 
 fn usage_to_wire(window: &WindowUsage, policy: &PolicyDef) -> v1::WindowUsage {
+    let has_credits = policy.credits || window.from_credits > 0;
     v1::WindowUsage {
         key: String::from_utf8_lossy(&window.key).into_owned(),
         plan: window.plan.as_deref().unwrap_or_default().to_owned(),
@@ -144,6 +152,7 @@ fn usage_to_wire(window: &WindowUsage, policy: &PolicyDef) -> v1::WindowUsage {
         ended: window.has_ended,
         incomplete: false,
         closing: window.is_closing,
-        from_credits: (policy.credits || window.from_credits > 0).then_some(window.from_credits),
+        from_credits: has_credits.then_some(window.from_credits),
+        owed: has_credits.then_some(window.owed),
     }
 }

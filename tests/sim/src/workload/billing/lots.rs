@@ -32,6 +32,9 @@ impl Door {
             Some(known) if self.one_in(2) => known.id.clone(),
             _ => format!("lot-{}", earlier.len()),
         };
+        if !earlier.is_empty() && self.one_in(4) {
+            return CreditChange::partial_void(&account.key, id, self.random.random_range(1..25));
+        }
         if !earlier.is_empty() && self.one_in(3) {
             return CreditChange::void(&account.key, id);
         }

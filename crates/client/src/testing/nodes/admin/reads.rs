@@ -91,9 +91,9 @@ impl AdminCall<'_> {
 
     pub(super) fn list_credits(&mut self, request: &v1::CreditsListRequest) -> Reply<v1::CreditsListResponse> {
         let policy = keys::policy_with_credits(&self.state.policies, &request.policy)?.id;
-        let all = self.gather(|view, cursor| view.balances(policy, request.below, cursor, KEYS_PER_CALL))?;
+        let all = self.gather(|view, cursor| view.balances(policy, request, cursor, KEYS_PER_CALL))?;
         let (balances, next_page_token) = self.page(all, |it| &it.key, request.page_token.as_bytes())?;
-        Ok(v1::CreditsListResponse { balances, next_page_token })
+        Ok(v1::CreditsListResponse { balances, next_page_token, has_lots: request.with_lots })
     }
 
     fn optional_policy(&self, name: &str) -> Reply<Option<PolicyId>> {

@@ -155,6 +155,7 @@ impl ClusterState {
                 reset_after_us: after.map_or(0, |after| to_us(after.reset_after)),
                 used: Some(after.map_or(0, LimitAnswer::used)),
                 credits: after.and_then(LimitAnswer::credits),
+                given_back: decision.given_back(),
                 receipt: Some(receipt_to_wire(&receipt)),
             };
             Ok(respond(&response, false))

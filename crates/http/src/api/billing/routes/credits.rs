@@ -17,6 +17,13 @@ const LOT_ID: Field = required(
         .about("Names a lot within its policy and key, in at most 256 bytes of UTF-8."),
 );
 const LOT_UNITS: Field = required("units", Schema::integer(1, UNITS).about("The size of the lot."));
+const VOID_UNITS: Field = optional(
+    "units",
+    Schema::integer(1, UNITS).about(
+        "Take back only this many of the lot's units, in all: the largest number received counts. Needs cluster version 7.",
+    ),
+);
+const LOTS: Field = optional("lots", Schema::BOOL.about("List each key's lots too. Needs cluster version 7."));
 const EXPIRES: Field = optional(
     "expires",
     times::INSTANT_OR_PERIOD_END.about("An instant, or the end of the key's running window. Default: never."),
@@ -53,17 +60,18 @@ pub(in crate::api) const VOID_CREDITS: Route = Route {
     is_batched: false,
     operation: Operation {
         id: "voidCredits",
-        summary: "End a lot of credits",
-        description: "It is safe to repeat. If the ID is unknown, a later add of it does nothing. Needs the role \
+        summary: "End a lot of credits, or take back a part of it",
+        description: "It is safe to repeat. If the ID is unknown, the void applies to a later add of it. Needs the role \
                       billing or operator, and cluster version 6.",
         example: r#"{"policy": "wallet", "key": "acme", "id": "order-17"}"#,
         idempotency_key: IdempotencyKey::Unused,
-        success: Success::new("Credited", "The lot has ended."),
+        success: Success::new("Credited", "The key knows the void."),
     },
-    body: Schema::object("VoidCreditsRequest", &[POLICY, KEY, LOT_ID]),
+    body: Schema::object("VoidCreditsRequest", &[POLICY, KEY, LOT_ID, VOID_UNITS]),
     decode: |body| {
         let (policy, key) = policy_and_key(body)?;
-        let change = CreditChange::void(key, body.text("id")?);
+        let mut change = CreditChange::void(key, body.text("id")?);
+        change.void_units = body.optional("units").map(Member::integer).transpose()?;
         call(BillingCall::ChangeCredits { policy, change })
     },
 };
@@ -95,10 +103,15 @@ pub(in crate::api) const LIST_CREDITS: Route = Route {
         idempotency_key: IdempotencyKey::Unused,
         success: Success::new("Balances", "One page."),
     },
-    body: Schema::object("BalancesRequest", &[POLICY, BELOW, PAGE]),
+    body: Schema::object("BalancesRequest", &[POLICY, BELOW, LOTS, PAGE]),
     decode: |body| {
         let policy = body.text("policy")?;
         let below = body.optional("below").map(Member::integer).transpose()?;
-        call(BillingCall::ListCredits { policy, below, page: body.optional_text("page")? })
+        call(BillingCall::ListCredits {
+            policy,
+            below,
+            with_lots: body.flag("lots")?,
+            page: body.optional_text("page")?,
+        })
     },
 };
