@@ -42,7 +42,7 @@ pub enum CreditsCommand {
         policy: String,
         /// Key that has the lot
         key: String,
-        /// ID of the lot; if it has not been added yet, adding it will do nothing
+        /// ID of the lot; if it has not been added yet, the void applies when it is
         #[arg(long)]
         id: String,
         /// Take back only this many of the lot's units, in all: the largest number given counts

@@ -40,7 +40,11 @@ impl CreditedView {
     pub(crate) fn warning(&self) -> Option<&'static str> {
         (self.changed && self.units == 0).then_some(match self.is_add {
             true => {
-                "the lot had already expired or been voided, so its units are lost; add them with a later --expires and a new --id"
+                "the lot had already expired, or a partial void took all of it, so its units are lost; only in the first \
+                 case, add them with a later --expires and a new --id"
+            }
+            false if self.void_units.is_some() => {
+                "the lot has no units left, or has not been added yet; the void is remembered, and takes those that arrive"
             }
             false => "the lot was spent, or the key had none with this ID; `quorate credits get` lists its lots",
         })

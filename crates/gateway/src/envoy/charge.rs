@@ -81,7 +81,16 @@ pub(super) async fn in_steps(
         // Debt would outlast the window under other algorithms, and falsify what shadow mode predicts.
         let unfit = requested.hits.iter_mut().filter(|hit| hit.action == Action::Charge && !hit.names_policy());
         join_all(unfit.map(|hit| count_past_limit(client, hit))).await;
-        requested.reserved.extend(steps.grants.drain(..).filter_map(|grant| grant.reserved));
+        // A client that has just started did not know of a policy's credits, which shadow mode must not spend.
+        let hits = &requested.hits;
+        let stays = |grant: &mut Grant| {
+            let at = grant.group[0];
+            let is_shadow = |hit: &Hit| admits_all || hit.is_shadow();
+            let mut sharing = hits.iter().filter(|hit| hit.same_as == Some(at));
+            !(hits[at].outcome.is_some_and(|it| it.has_credits) && is_shadow(&hits[at]) && sharing.all(is_shadow))
+        };
+        requested.reserved.extend(steps.grants.extract_if(.., stays).filter_map(|grant| grant.reserved));
+        steps.refund(&mut requested.hits).await;
     }
     // A denial stands, whatever the failed hits would have said.
     steps.failure.filter(|_| !is_denied).map_or(Ok(()), Err)

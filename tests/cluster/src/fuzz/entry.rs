@@ -85,7 +85,11 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     };
     let upgraded = [ShardEntry::Upgrade(third)].into_iter().chain(batches(6, 12).into_iter().map(in_third)).collect();
     logs.chain([("version-3", upgraded), ("escrow", escrow_log(7, 30).0), ("limits", super::limits::log())])
-        .chain([("subscriptions", quorate_law::billing_log().0), ("credits", quorate_law::lots_log().0)])
+        .chain([
+            ("subscriptions", quorate_law::billing_log().0),
+            ("credits", quorate_law::credits_log().0),
+            ("lots", quorate_law::lots_log().0),
+        ])
         .chain(super::records::logs().map(|(name, log)| (name, log.entries)))
         .map(|(name, log)| (name, joined(log.iter().map(encoded))))
         .collect()
