@@ -65,5 +65,5 @@ async fn key_whose_reported_use_did_not_fit_is_denied_until_it_has_more() {
 
 #[tokio::test]
 async fn shadow_rule_spends_no_credits() {
-    assert_answers(&[("trial=a", "OK 9", 10), ("trial=a,+4", "OK 6", 10), ("trial=a price=a", "OK 9 9", 9)]).await;
+    assert_answers(&[("trial=a", "OK 10", 10), ("trial=a,+4", "OK 10", 10), ("trial=a price=a", "OK 10 9", 9)]).await;
 }
