@@ -39,7 +39,9 @@ impl Nodes {
             return self.serve(error.map_or(FrameOutcome::Lost, FrameOutcome::Refused), frame, id, commands, answers);
         }
         let leader = state.shards.get(&frame.shard).map_or(0, |fake_shard| fake_shard.leader);
-        if leader != node {
+        // A follower that passes a frame on to a hung leader is as silent as that leader.
+        let awaits_leader = frame.relay && leader != 0 && state.held.is_some();
+        if leader != node && !awaits_leader {
             let epoch = state.epoch;
             let error = v1::Error { code: ErrorCode::NotLeader.into(), leader, epoch, ..Default::default() };
             return send(answers, vec![failed(&frame, error)]);
