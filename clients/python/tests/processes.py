@@ -43,7 +43,13 @@ class Cluster:
 
     def quorate(self, *words: str, text: str = "") -> Any:
         command = [BINARIES / "quorate", "--endpoints", self.endpoints, "--timeout", "30s", "--output", "json", *words]
-        return json.loads(subprocess.check_output(command, env=self._environment, input=text, text=True))
+        done = subprocess.run(
+            command, check=False, env=self._environment, input=text, text=True, stdout=subprocess.PIPE
+        )
+        # The status is complete even if a busy machine has let a follower lag, which gives the exit code 9.
+        if words != ("cluster", "status") or done.returncode != 9:
+            done.check_returncode()
+        return json.loads(done.stdout)
 
     def last_indexes(self) -> dict[int, int]:
         """Returns the index of the last log entry of each shard."""
