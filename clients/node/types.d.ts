@@ -357,7 +357,7 @@ export interface CreditLot {
   lost: number;
   expires?: string;
   voidedAt?: string;
-  /** It is absent if the lot was added below cluster version 7. */
+  /** `credits` gives this and `spent` only with `details`. It is absent if the lot was added below cluster version 7. */
   addedAt?: string;
   /** The units that the key has used. Gateways up to release 0.5.0 leave it out. */
   spent?: number;
@@ -584,7 +584,7 @@ export class Client {
   /** Ends a lot. If it has not been added yet, adding it will do nothing. */
   voidCredits(policy: string, key: Key, options: VoidCreditsOptions): Promise<Credited>;
   /** Returns a key's balance and lots. */
-  credits(policy: string, key: Key, options?: CallOptions): Promise<KeyCredits>;
+  credits(policy: string, key: Key, options?: { details?: boolean | undefined } & CallOptions): Promise<KeyCredits>;
   /** Yields the keys that have a debt or a lot, and with `below` only lower balances. The timeout applies to each page. */
   listCredits(policy: string, options?: ListCreditsOptions): AsyncIterable<KeyBalance & { lots?: CreditLot[] }>;
 }

@@ -326,8 +326,14 @@ class Client {
 
   /** @type {Api.Client["credits"]} */
   async credits(policy, key, options = {}) {
-    const body = await this.#read("credits/get", { policy, key: keyText(key) }, only(options, CALL));
-    return withLots(body);
+    const { details } = only(options, CALL, ["details"]);
+    const credits = withLots(await this.#read("credits/get", { policy, key: keyText(key) }, options));
+    // Programs may compare or store a whole lot, so it has further members only on request.
+    for (const lot of details ? [] : credits.lots) {
+      delete lot.addedAt;
+      delete lot.spent;
+    }
+    return credits;
   }
 
   /** @type {Api.Client["listCredits"]} */
