@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use pyo3::prelude::*;
-use quorate_client::admin::{Admin, CreditChange, KeyUsage, NewOverride, UsageQuery};
+use quorate_client::admin::{Admin, CreditChange, CreditsQuery, KeyUsage, NewOverride, UsageQuery};
 use quorate_client::{Error, PlanChange, Portion, Revision};
 
 use crate::arguments::{self, Any, With as _, optional_duration};
@@ -251,12 +251,11 @@ impl Billing {
         let read = |value: Any<'_>| {
             value.extract::<i64>().map_err(|_| invalid(format!("below must be an int of 64 bits, not {value:?}")))
         };
-        let below = below.map(read).transpose()?;
+        let mut query = CreditsQuery::new(policy);
+        query.below = below.map(read).transpose()?;
+        query.with_lots = lots;
         self.call(py, async move |admin| {
-            let page = match lots {
-                true => admin.credits_list_lots(&policy, below, page.as_deref()).await?,
-                false => admin.credits_list(&policy, below, page.as_deref()).await?,
-            };
+            let page = admin.credits_query(&query, page.as_deref()).await?;
             Ok((balances(page.items), page.next, page.closing))
         })
     }

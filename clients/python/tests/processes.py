@@ -43,12 +43,16 @@ class Cluster:
 
     def quorate(self, *words: str, text: str = "") -> Any:
         command = [BINARIES / "quorate", "--endpoints", self.endpoints, "--timeout", "30s", "--output", "json", *words]
-        done = subprocess.run(
-            command, check=False, env=self._environment, input=text, text=True, stdout=subprocess.PIPE
-        )
-        # The status is complete even if a busy machine has let a follower lag, which gives the exit code 9.
-        if words != ("cluster", "status") or done.returncode != 9:
-            done.check_returncode()
+        deadline = time.monotonic() + 30
+        while True:
+            done = subprocess.run(
+                command, check=False, env=self._environment, input=text, text=True, stdout=subprocess.PIPE
+            )
+            # A busy machine can let a follower lag for a moment, which gives the exit code 9.
+            if words != ("cluster", "status") or done.returncode != 9 or time.monotonic() > deadline:
+                break
+            time.sleep(0.2)
+        done.check_returncode()
         return json.loads(done.stdout)
 
     def last_indexes(self) -> dict[int, int]:

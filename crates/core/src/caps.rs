@@ -61,7 +61,14 @@ pub(crate) const AS_OF_LEAD: Micros = Micros(24 * 3600 * 1_000_000);
 /// The number of final windows whose totals a key keeps.
 pub const ENDED_WINDOWS: usize = 3;
 /// The number of final windows whose totals a key keeps under `keep_usage`.
-pub(crate) const KEPT_WINDOWS: usize = 400;
+#[doc(hidden)]
+pub const KEPT_WINDOWS: usize = 400;
+/// The ended windows that the accounted size of a usage record includes: all final ones, and one that is closing.
+#[doc(hidden)]
+pub const INCLUDED_WINDOWS: usize = ENDED_WINDOWS + 1;
+/// The accounted size of each further window.
+#[doc(hidden)]
+pub const ENDED_WINDOW_BYTES: u64 = 112;
 /// The number of totals from which a page of a listing takes no further key.
 pub(crate) const TOTALS_PER_PAGE: usize = 5_000;
 /// The number of live lots with units from which a key gets no more.

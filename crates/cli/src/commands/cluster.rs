@@ -153,11 +153,12 @@ async fn status(global: &Global) -> Outcome {
 }
 
 async fn health(global: &Global, args: HealthArgs) -> Outcome {
-    let cluster = connect::admin(global)?.status().await?;
+    let admin = connect::admin(global)?;
+    let cluster = admin.status().await?;
     let mut capacity = None;
     if args.capacity {
         // Health must answer even if the policies cannot be read.
-        let policies = connect::admin(global)?.policies().list().await;
+        let policies = admin.policies().list().await;
         capacity = Some(CapacityView::new(&cluster, policies.map_or(0, |policies| kept_totals(policies.iter()))));
     }
     let status = StatusView::from(cluster.clone());

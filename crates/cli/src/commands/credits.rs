@@ -1,7 +1,7 @@
 //! `quorate credits`: adds and voids lots of prepaid units, and lists balances.
 
 use clap::Subcommand;
-use quorate_client::admin::{CreditChange, Expiry, KeyCredits};
+use quorate_client::admin::{CreditChange, CreditsQuery, Expiry, KeyCredits};
 use quorate_core::text::number::parse_whole;
 
 use super::adjust::parse_units;
@@ -88,9 +88,15 @@ pub(super) async fn run(global: &Global, command: CreditsCommand) -> Outcome {
             send(global, policy, void).await
         }
         CreditsCommand::Get { policy, key } => get(global, policy, &key).await,
-        CreditsCommand::Ls { policy, below, lots: true } => list(global, &policy, below, true, KeyLotView::all).await,
-        CreditsCommand::Ls { policy, below, lots: false } => {
-            list(global, &policy, below, false, |key| vec![BalanceView::from(key)]).await
+        CreditsCommand::Ls { policy, below, lots } => {
+            let mut query = CreditsQuery::new(policy);
+            query.below = below;
+            query.with_lots = lots;
+            if lots {
+                list(global, &query, KeyLotView::all).await
+            } else {
+                list(global, &query, |key| vec![BalanceView::from(key)]).await
+            }
         }
     }
 }
@@ -128,21 +134,12 @@ async fn get(global: &Global, policy: String, key: &str) -> Outcome {
     Ok(Code::Ok)
 }
 
-async fn list<R: Row>(
-    global: &Global,
-    policy: &str,
-    below: Option<i64>,
-    with_lots: bool,
-    rows: fn(KeyCredits) -> Vec<R>,
-) -> Outcome {
+async fn list<R: Row>(global: &Global, query: &CreditsQuery, rows: fn(KeyCredits) -> Vec<R>) -> Outcome {
     let admin = connect::admin(global)?;
     let mut listing = Listing::new(global.output);
     let mut next: Option<String> = None;
     loop {
-        let page = match with_lots {
-            true => admin.credits_list_lots(policy, below, next.as_deref()).await,
-            false => admin.credits_list(policy, below, next.as_deref()).await,
-        };
+        let page = admin.credits_query(query, next.as_deref()).await;
         let page = page.map_err(|error| listing.interrupted(error))?;
         listing.add(page.items.into_iter().flat_map(rows))?;
         next = page.next;
@@ -151,7 +148,7 @@ async fn list<R: Row>(
         }
     }
     if listing.finish()? == 0 && global.output == Format::Table {
-        note(if below.is_some() {
+        note(if query.below.is_some() {
             "no key has such a balance"
         } else {
             "no key has credits; use `quorate credits add`"

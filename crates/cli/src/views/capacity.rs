@@ -19,10 +19,6 @@ const HANDLE_BYTES: f64 = 72.0;
 const KEY_BYTES: f64 = 75.0;
 /// The recorded usage and the assignment of a key that is as long as a UUID.
 const CUSTOMER_BYTES: f64 = (448.0 + 36.0) + (144.0 + 36.0);
-/// The size of each total beyond the four that those bytes include.
-const TOTAL_BYTES: f64 = 112.0;
-const INCLUDED_TOTALS: u64 = 4;
-const MAX_KEPT_TOTALS: u64 = 400;
 const RECORD_SECONDS: f64 = caps::IDEMPOTENCY_TTL.0 as f64 / 1e6;
 /// An answer on another shard outlives its claim by a minute.
 const CLAIMED_RECORD_SECONDS: f64 = RECORD_SECONDS + 60.0;
@@ -75,7 +71,8 @@ pub(crate) fn kept_totals<'a>(policies: impl Iterator<Item = &'a PolicyDef>) -> 
             _ => None,
         };
         let shortest = policy.plans.iter().filter_map(|plan| plan.numbers.window).chain(own).min()?;
-        Some(policy.keep_usage?.0.unsigned_abs().div_ceil(shortest.0.unsigned_abs().max(1)).min(MAX_KEPT_TOTALS))
+        let windows = policy.keep_usage?.0.unsigned_abs().div_ceil(shortest.0.unsigned_abs().max(1));
+        Some(windows.min(caps::KEPT_WINDOWS as u64))
     };
     policies.filter_map(kept).max().unwrap_or(0)
 }
@@ -114,8 +111,9 @@ impl Loads {
         let same_shard: f64 = shards.iter().map(|shard| ring_share(shard).powi(2)).sum();
         let direct = ANSWER_BYTES * RECORD_SECONDS;
         let claimed = CLAIM_BYTES * RECORD_SECONDS + ANSWER_BYTES * CLAIMED_RECORD_SECONDS;
+        let further_totals = kept_totals.saturating_sub(caps::INCLUDED_WINDOWS as u64);
+        let customer_bytes = CUSTOMER_BYTES + (caps::ENDED_WINDOW_BYTES * further_totals) as f64;
         // A customer uses two budgets, which come from the same pool.
-        let customer_bytes = CUSTOMER_BYTES + TOTAL_BYTES * kept_totals.saturating_sub(INCLUDED_TOTALS) as f64;
         let customers_in_pool = keys * KEY_BYTES / (KEY_BYTES + customer_bytes);
         Loads {
             request_ids_per_second: (record_bytes / direct) as u64,
@@ -123,7 +121,7 @@ impl Loads {
             hour_reservations_per_second: (most(MemoryBudget::Handles) / (HANDLE_BYTES * RESERVATION_SECONDS)) as u64,
             keys: keys as u64,
             customers: customers_in_pool.min(most(MemoryBudget::Bytes) / customer_bytes) as u64,
-            totals_per_customer: (kept_totals > INCLUDED_TOTALS).then_some(kept_totals),
+            totals_per_customer: (further_totals > 0).then_some(kept_totals),
         }
     }
 }

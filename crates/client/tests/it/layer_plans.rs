@@ -10,6 +10,7 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use quorate_client::admin::NewOverride;
 use quorate_client::identity::{Header, Parts};
 use quorate_client::layer::{Decided, Dialect, RateLimitLayer};
+use quorate_client::testing::FakeCluster;
 use quorate_client::{Fallback, Rate};
 use quorate_proto::v1::ErrorCode;
 use tokio::time::sleep;
@@ -159,4 +160,23 @@ async fn refusal_is_a_server_error_even_if_the_layer_fails_open() {
     let (fake, layer) = by_user("free").await;
     fake.script([FrameOutcome::Refused(ErrorCode::Forbidden)]);
     assert_eq!(ask(&layer.on_unavailable(Fallback::FailOpen), "kim").await, (500, String::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn denial_that_only_credits_lift_promises_no_time() {
+    let wallet = |name: &str, limit: u64| {
+        format!("[[policy]]\nname = '{name}'\nalgorithm = 'fixed_window'\nlimit = {limit}\nwindow = '1h'\n")
+            + "record_usage = true\ncredits = true\n"
+    };
+    let cluster = FakeCluster::from_toml(&(wallet("prepaid", 0) + &wallet("topped-up", 1))).unwrap();
+    let client = cluster.connect().await.unwrap();
+    for (policy, has_time) in [("prepaid", false), ("topped-up", true)] {
+        assert_eq!(client.check(policy, "kim").await.unwrap().allowed, has_time);
+        let layer = RateLimitLayer::new(client.clone(), policy).key(user()).headers([Dialect::Draft8]);
+        let served = service_fn(|_| async { Ok::<_, Infallible>(Response::new(Full::<Bytes>::default())) });
+        let response = layer.layer(served).oneshot(from("kim")).await.unwrap();
+        let header = response.headers()["ratelimit"].to_str().unwrap();
+        let rest = header.strip_prefix(&format!("\"{policy}\";r=0")).expect(header);
+        assert_eq!((response.status().as_u16(), rest.starts_with(";t=")), (429, has_time), "{header}");
+    }
 }

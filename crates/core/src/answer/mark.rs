@@ -167,7 +167,9 @@ impl Mark {
 }
 
 impl Decision {
-    /// Returns the units that a negative adjustment with this answer has given back. It is `None` below shard version 7.
+    /// Returns the units that a negative adjustment with this answer has given back. It is `None` below shard version 7, and
+    /// means nothing for other commands.
+    #[doc(hidden)]
     pub fn given_back(&self) -> Option<u64> {
         // An adjustment has no delay, and every encoding of a decision has the field.
         self.delay.map(|units| units.0.unsigned_abs())

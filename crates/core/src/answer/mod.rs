@@ -42,7 +42,7 @@ pub struct LimitAnswer {
     /// The time until the key has fully recovered, if no further requests arrive.
     pub reset_after: Micros,
     /// The time for which the caller must delay a granted request. Set for leaky buckets only. The answer to an
-    /// adjustment has its [returned units](Decision::given_back) here.
+    /// adjustment has the units that it gave back here.
     pub delay: Option<Micros>,
     /// A token that a refund of this charge must present along with the receipt: the time at which a leaky bucket's
     /// queue drains after the charge, in 1/R microseconds (R is the rate's units per period). A negative one holds

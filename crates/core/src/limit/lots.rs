@@ -171,7 +171,11 @@ impl Lot {
             .fold(hash, |hash, draw| hash.word(draw.account).word(draw.units).word(draw.last.time.0 as u64))
     }
 
-    fn digest(&self) -> u64 {
+    /// Returns the lot's part of [`Lots::digest`], which version 6 does not use.
+    fn digest(&self, format: Format) -> u64 {
+        if format == Format::Version6 {
+            return 0;
+        }
         let mut hash = self.hash(Hash::of(Part::Lot)).word(self.added_at.0 as u64);
         for Position { index, place } in self.draws.iter().map(|draw| draw.last.position) {
             hash = hash.word(index.0).word(place.into());
@@ -230,7 +234,7 @@ impl Lots {
             // A damaged snapshot is refused only later.
             unvoided: all.iter().map(Lot::unvoided).fold(0, u64::wrapping_add),
             bytes: all.iter().map(|lot| lot.bytes(format)).fold(0, u32::wrapping_add),
-            digest: all.iter().map(Lot::digest).fold(0, u64::wrapping_add),
+            digest: all.iter().map(|lot| lot.digest(format)).fold(0, u64::wrapping_add),
             forget_at: first_forget_at(&all),
             all,
         }
@@ -275,13 +279,13 @@ impl Lots {
         let lot = &mut self.all[at];
         let forget_at = lot.forget_at();
         self.bytes -= lot.bytes(self.format);
-        self.digest = self.digest.wrapping_sub(lot.digest());
+        self.digest = self.digest.wrapping_sub(lot.digest(self.format));
         if at >= self.next as usize {
             self.unvoided -= lot.unvoided();
         }
         let result = change(lot);
         self.bytes += lot.bytes(self.format);
-        self.digest = self.digest.wrapping_add(lot.digest());
+        self.digest = self.digest.wrapping_add(lot.digest(self.format));
         if lot.available(t) > 0 {
             // The lots in between expire no sooner, so they were skipped for having no units.
             self.next = self.next.min(at as u32);

@@ -55,7 +55,7 @@ pub(crate) use forfeited::{ForfeitedFraction, fraction_of};
 pub(crate) use log::SlidingLog;
 pub(crate) use metadata::{HashedOverride, StateWithMetadata, VoidBefore};
 pub(crate) use permits::Permits;
-pub(crate) use record::{Charges, EndedWindow, Running, UsageRecord, WINDOW_BYTES};
+pub(crate) use record::{Charges, EndedWindow, Running, UsageRecord};
 pub(crate) use state::State;
 pub(crate) use token_bucket::{HeldBucket, Hold};
 pub(crate) use undo::Reservation;

@@ -21,12 +21,8 @@ use crate::policy::PolicyDef;
 use crate::units::Stamp;
 use crate::version::ShardVersion;
 
-/// The accounted size of a record without its name. It includes [`INCLUDED_WINDOWS`].
+/// The accounted size of a record without its name. It includes [`caps::INCLUDED_WINDOWS`].
 const RECORD_BYTES: u64 = 192;
-/// The ended windows that need no further memory: all final ones, and one that is closing.
-const INCLUDED_WINDOWS: usize = caps::ENDED_WINDOWS + 1;
-/// The accounted size of each further window.
-pub(crate) const WINDOW_BYTES: u64 = 112;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UsageRecord {
@@ -114,7 +110,7 @@ impl UsageRecord {
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        let windows = WINDOW_BYTES * self.ended.len().saturating_sub(INCLUDED_WINDOWS) as u64;
+        let windows = caps::ENDED_WINDOW_BYTES * self.ended.len().saturating_sub(caps::INCLUDED_WINDOWS) as u64;
         RECORD_BYTES + self.name.len() as u64 + windows + self.wallet().map_or(0, Wallet::bytes)
     }
 
@@ -122,12 +118,16 @@ impl UsageRecord {
     /// fails for memory.
     pub(crate) fn growth(&self, version: ShardVersion) -> u64 {
         let can_drop = version >= ShardVersion::YIELDING_TOTALS && self.has_spare_total();
-        if self.ended.len() > INCLUDED_WINDOWS && self.wallet().is_none() && !can_drop { WINDOW_BYTES } else { 0 }
+        if self.ended.len() > caps::INCLUDED_WINDOWS && self.wallet().is_none() && !can_drop {
+            caps::ENDED_WINDOW_BYTES
+        } else {
+            0
+        }
     }
 
     /// Returns whether only `keep_usage` keeps the oldest total, and dropping it would free memory.
     pub(crate) fn has_spare_total(&self) -> bool {
-        self.ended.len() > INCLUDED_WINDOWS && self.ended[caps::ENDED_WINDOWS].closing.is_none()
+        self.ended.len() > caps::INCLUDED_WINDOWS && self.ended[caps::ENDED_WINDOWS].closing.is_none()
     }
 
     pub(crate) fn needs_version_7(&self) -> bool {

@@ -45,8 +45,9 @@ fn effect_warnings(policies: &PolicyDefs, command: &Assign, preview: &AssignPrev
         warnings.push(v1::PlanWarning { code: code.to_owned(), policy: policy.to_owned(), message });
     };
     for policy in preview.overridden.iter().copied().map(name) {
-        let message =
-            format!("the key's override of policy {policy} hides the numbers of the plan; remove it to use them");
+        let message = format!(
+            "the key's override of policy {policy} hides the numbers of the plan; they apply once it ends or is removed"
+        );
         warn("overridden", policy, message);
     }
     for &(policy, units) in &preview.moved {

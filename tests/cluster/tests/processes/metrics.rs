@@ -101,3 +101,27 @@ async fn node_blocked_on_its_disk_serves_metrics_and_handles_sigterm() {
     wait_for_metric(address, "quorate_member 0").await;
     assert!(cluster.stopped(0).await, "the node did not shut down cleanly: {}", cluster.log(0));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_node_serves_its_customers_and_reports_the_totals_that_it_dropped() {
+    let (mut cluster, address) = planned();
+    cluster.restart_with_flags(0, &["--memory-state-bytes=1MiB".to_owned()]);
+    let admin = init_cluster(cluster.endpoints(), Some(1)).await;
+    let policy = "[[policy]]\nname = 'p'\nalgorithm = 'fixed_window'\nlimit = 1000\nwindow = '100ms'\n";
+    apply(&admin, &format!("{policy}record_usage = true\nkeep_usage = '40d'")).await;
+    let none = "quorate_shard_dropped_totals_total{shard=\"1\"} 0";
+    wait_for_metric(address, none).await;
+    let client = Client::builder().endpoints(cluster.endpoints()).deadline(Duration::from_secs(60));
+    let client = client.connect().await.expect("the cluster can be reached");
+    let keys = Vec::from_iter((0..500).map(|number| format!("customer-{number}")));
+    until("a total is dropped", || async {
+        for decision in futures::future::join_all(keys.iter().map(|key| client.check("p", key).into_future())).await {
+            let decision = decision.expect("a known customer is never refused");
+            assert!(decision.allowed && !decision.degraded, "{decision:?}");
+        }
+        (!scrape(address).await?.lines().any(|line| line == none)).then_some(())
+    })
+    .await;
+    let health = run("quorate", ["--endpoints", &cluster.endpoints()[0], "cluster", "health"]);
+    assert!(health.stdout.contains("old totals of usage before their `keep_usage` had passed"), "{health:?}");
+}

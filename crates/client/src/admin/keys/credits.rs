@@ -8,6 +8,25 @@ use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::error::{Error, ErrorKind};
 
+/// Selects the keys of [`Admin::credits_query`], and the detail of each.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CreditsQuery {
+    /// The name of the policy.
+    pub policy: String,
+    /// Lists only balances below this.
+    pub below: Option<i64>,
+    /// Whether to list each key's lots.
+    pub with_lots: bool,
+}
+
+impl CreditsQuery {
+    /// Creates the query for all balances under `policy`, without lots.
+    pub fn new(policy: impl Into<String>) -> Self {
+        CreditsQuery { policy: policy.into(), below: None, with_lots: false }
+    }
+}
+
 impl Admin {
     /// Adds or voids a lot of credits. It is safe to repeat. Clients may serve a
     /// [cached denial](crate::ClientBuilder::remember_denials) for another second.
@@ -56,31 +75,17 @@ impl Admin {
         below: Option<i64>,
         page: Option<&str>,
     ) -> Result<Page<KeyCredits>, Error> {
-        self.list_wallets(policy, below, page, false).await
+        self.credits_query(&CreditsQuery { below, ..CreditsQuery::new(policy) }, page).await
     }
 
-    /// Like [`credits_list`](Self::credits_list), with each key's lots.
+    /// Like [`credits_list`](Self::credits_list), but can also list each key's lots.
     ///
     /// # Errors
-    /// Also fails with [`ErrorKind::Conflict`] below cluster version 7.
-    pub async fn credits_list_lots(
-        &self,
-        policy: &str,
-        below: Option<i64>,
-        page: Option<&str>,
-    ) -> Result<Page<KeyCredits>, Error> {
-        self.list_wallets(policy, below, page, true).await
-    }
-
-    async fn list_wallets(
-        &self,
-        policy: &str,
-        below: Option<i64>,
-        page: Option<&str>,
-        with_lots: bool,
-    ) -> Result<Page<KeyCredits>, Error> {
+    /// A listing of lots also fails with [`ErrorKind::Conflict`] below cluster version 7.
+    pub async fn credits_query(&self, query: &CreditsQuery, page: Option<&str>) -> Result<Page<KeyCredits>, Error> {
+        let CreditsQuery { policy, below, with_lots } = query.clone();
         let page_token = page.unwrap_or_default().to_owned();
-        let request = v1::CreditsListRequest { policy: policy.to_owned(), below, page_size: 0, page_token, with_lots };
+        let request = v1::CreditsListRequest { policy, below, page_size: 0, page_token, with_lots };
         let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_LIST).await.map_err(on_old_nodes)?;
         if with_lots && !answer.has_lots {
             let text =

@@ -18,6 +18,7 @@ mod usage;
 pub use quorate_core::{CreditChange, CreditLot, Credited, ErasedPolicy, Expiry, KeyCredits};
 
 pub use self::changes::{PlanChangeResult, PlanWarning};
+pub use self::credits::CreditsQuery;
 pub use self::erase::Erasure;
 pub use self::explain::{Explanation, ForfeitReport, KeyReport, RecentDenial};
 pub use self::overrides::{KeyOverride, NewOverride, OverrideChange};

@@ -5,7 +5,7 @@ use super::eviction::KEYS_SWEPT_FIRST;
 use super::resolved::ResolvedLimit;
 use super::shares::{Budget, Owner};
 use crate::command::Charge;
-use crate::limit::{State, StateWithMetadata, UsageRecord, WINDOW_BYTES};
+use crate::limit::{State, StateWithMetadata, UsageRecord};
 use crate::table::Key;
 use crate::version::ShardVersion;
 
@@ -84,7 +84,7 @@ impl Keys {
     pub(super) fn make_space_for_total(&mut self, at: usize, record: &mut UsageRecord) {
         if self.version >= ShardVersion::YIELDING_TOTALS
             && record.has_spare_total()
-            && !self.admits(Budget::LogBytes, at, WINDOW_BYTES)
+            && !self.admits(Budget::LogBytes, at, crate::caps::ENDED_WINDOW_BYTES)
         {
             record.ended.remove(0);
             record.ended.shrink_to_fit();

@@ -2,7 +2,7 @@
 
 use std::num::NonZero;
 
-use quorate_client::admin::{Admin, NewOverride, UsageQuery};
+use quorate_client::admin::{Admin, CreditsQuery, NewOverride, UsageQuery};
 use quorate_client::{Error, ErrorKind};
 use quorate_core::{Assignment, CreditChange, Credited, PlanChange, PlanSync};
 use serde_json::{Value, json};
@@ -119,14 +119,13 @@ impl BillingCall {
                 json!({ "changed": changed, "units": units, "balance": balance })
             }
             Self::GetCredits { policy, key } => views::balance_and_lots(&admin.credits_get(&policy, &key).await?),
-            Self::ListCredits { policy, below, with_lots: true, page } => {
-                let page = admin.credits_list_lots(&policy, below, page.as_deref()).await?;
-                let balances = Value::from_iter(page.items.iter().map(views::balance_and_lots));
-                json!({ "balances": balances, "next_page": page.next })
-            }
-            Self::ListCredits { policy, below, with_lots: false, page } => {
-                let page = admin.credits_list(&policy, below, page.as_deref()).await?;
-                json!({ "balances": Value::from_iter(page.items.iter().map(views::balance)), "next_page": page.next })
+            Self::ListCredits { policy, below, with_lots, page } => {
+                let mut query = CreditsQuery::new(policy);
+                query.below = below;
+                query.with_lots = with_lots;
+                let page = admin.credits_query(&query, page.as_deref()).await?;
+                let view = if with_lots { views::balance_and_lots } else { views::balance };
+                json!({ "balances": Value::from_iter(page.items.iter().map(view)), "next_page": page.next })
             }
             Self::Unblock { policy, key } => {
                 let was_blocked = admin.unblock(&policy, &key).await?.was_blocked;

@@ -20,7 +20,7 @@ fn line(policy: &str, change: &CreditChange, expires: Option<Stamp>) -> String {
     }
     match (expires, change.expiry) {
         (Some(instant), _) | (None, Expiry::At { instant, .. }) => body["expires"] = rfc_3339(instant).into(),
-        // The lot was voided or erased, or its leader runs a release that does not tell.
+        // The lot was voided first, or erased.
         (None, Expiry::PeriodEnd) => body["expires"] = "period-end".into(),
         _ => {}
     }

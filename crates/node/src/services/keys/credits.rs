@@ -13,7 +13,7 @@ use super::paging::Remaining;
 use super::{credit_log, invalid};
 use crate::auth::Action;
 use crate::control::{ControlState, Feature};
-use crate::services::forward::errors::mismatch;
+use crate::services::forward::errors::{charged, mismatch};
 use crate::services::forward::{Repeat, Served, ServiceCall, ShardLeader, require_feature};
 
 impl ServiceCall {
@@ -27,22 +27,32 @@ impl ServiceCall {
         self.validated(|state| ensure_credits(state, policy, change.void_units.is_some())).await?;
         let call = keys_call::Call::Credit(request.clone());
         let written = self.write_one(key, call, |reply| Some((reply.credited?, reply.lot_expires_us))).await?;
-        if let Ok((_, expires_us)) = written.change {
-            credit_log::write(policy, &change, expires_us.map(Stamp));
-        }
         let result = written.change.as_ref().ok().map(|(credited, _)| credited);
         if written.had_lost_attempt || result.is_some_and(|it| it.changed) {
             let action = if change.units.is_some() { Action::CreditsAdd } else { Action::CreditsVoid };
             let detail = describe(&change, result);
             self.audit_changes(action, [Audited { target: policy, key, detail, is_confirmed: result.is_some() }]);
         }
-        written.change.map(|(credited, _)| credited)
+        let (credited, mut expires_us) = written.change?;
+        if expires_us.is_none() && change.units.is_some() && change.expiry == Expiry::PeriodEnd {
+            // The leader runs an earlier release, or has just lost the key. If this read fails, the add is not
+            // acknowledged, and its repeat is logged.
+            let read = self.read_credits(v1::NamedKey { policy: policy.clone(), key: key.clone() }).await;
+            let lots = read.map_err(|status| charged(status, true))?.lots;
+            expires_us = lots.into_iter().find(|lot| lot.id == change.id).and_then(|lot| lot.expires_us);
+        }
+        credit_log::write(policy, &change, expires_us.map(Stamp));
+        Ok(credited)
     }
 
     pub(super) async fn get_credits(mut self, request: v1::NamedKey) -> Result<v1::KeyCredits, Status> {
         self.access.permit_policy(&request.policy)?;
         check_key(&request.key)?;
         self.validated(|state| ensure_credits(state, &request.policy, false)).await?;
+        self.read_credits(request).await
+    }
+
+    async fn read_credits(&self, request: v1::NamedKey) -> Result<v1::KeyCredits, Status> {
         let hash = self.hash_of(&request.key);
         let request = self.request(keys_call::Call::KeyCredits(request));
         let mut reply = self.ask_leader(hash, request, Repeat::Allowed).await.reply?;
