@@ -369,6 +369,11 @@ impl Meter {
         self.change(|key| key.assign(change.assignment.clone(), &policy, false));
     }
 
+    /// Like [`change_plan`](Self::change_plan), for a change that comes from a sync.
+    pub fn sync_plan(&mut self, change: &ScheduledChange) {
+        self.change_plan(&self.billed.synced(change, &self.policy));
+    }
+
     /// Changes the key's numbers, and moves the running total into the window that then bills it.
     fn change(&mut self, change: impl FnOnce(&mut Key)) {
         let mut changed = self.key().clone();

@@ -35,6 +35,7 @@ fn takes_free_space(command: &ShardCommand) -> bool {
             | ShardCommand::SetOverride { .. }
             | ShardCommand::Assign(_)
             | ShardCommand::Credit(_)
+            | ShardCommand::Erase(_)
     )
 }
 

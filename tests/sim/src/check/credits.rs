@@ -1,23 +1,27 @@
 //! Checker `credits add up`: a key's credits agree with what its callers were told. Like [`totals`](super::totals), which
 //! holds the same totals to the grants and corrections, it reads only the [ledgers](crate::workload::billing). After every step:
 //!
-//! - The acknowledged adds equal the balance, plus the `from_credits` of all totals, plus what was lost.
+//! - The acknowledged adds equal the balance, plus the `from_credits` of all totals, plus what was lost. That includes the
+//!   final totals that the key has dropped.
 //! - The lots are those that were acknowledged. A repeat changes nothing, and neither does an add after its void.
 //! - Only a lot that was voided or has an expiry loses units, and one that has ended has none left.
 //! - A partial void takes exactly its largest number, unless the lot has nothing left.
-//! - The totals owe exactly the key's debt.
+//! - The totals owe exactly the key's debt, and lots pay the oldest first, whether or not it is final.
+//! - A sync or a refused erasure moves no unit.
+//! - An erasure needs `force` if the key has totals. It reports what the key had and leaves nothing, and the IDs stay used.
 //! - Without an allowance, all use comes from credits. Only an adjustment or an overrun raises a debt.
 //!
 //! The totals and the lots are two reads. A call with an unknown outcome may fall between them, so it bounds the sum.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{CreditChange, Expiry};
-use quorate_proto::v1::{CreditLot, KeyCredits, WindowUsage};
+use quorate_proto::v1::{CreditLot, EraseResponse, KeyCredits, WindowUsage};
 
 use super::CheckResult;
+use super::totals::rows::{FINAL_ROWS, merge};
 use crate::common::coverage::{Coverage, Fault};
-use crate::workload::billing::policies::WALLET;
+use crate::workload::billing::policies::TOPPED_UP;
 use crate::workload::billing::{Account, Step, Told};
 
 /// Checks every step of every account that has credits.
@@ -54,8 +58,12 @@ struct Lot {
 #[derive(Default)]
 struct Audit {
     lots: BTreeMap<String, Lot>,
-    /// The last balance that was read.
-    balance: i64,
+    /// The IDs of the erased lots.
+    erased: BTreeSet<String>,
+    /// The last balance and lots that were read.
+    credits: KeyCredits,
+    /// The last totals that were read, preceded by those that the key has dropped.
+    rows: Vec<WindowUsage>,
     /// The time of the latest grant.
     granted_at: i64,
     /// The units that calls with unknown outcomes may move at any time.
@@ -86,20 +94,90 @@ impl Lot {
 
 impl Audit {
     fn check_step(&mut self, policy: &str, step: &Step, credits: &KeyCredits) -> CheckResult {
+        if let Some(report) = step.erasure() {
+            self.check_report(policy, report)?;
+            let erased = std::mem::take(&mut self.lots).into_keys().collect();
+            *self = Audit { erased, coverage: self.coverage.clone(), ..Audit::default() };
+        }
         step.told.iter().try_for_each(|told| self.follow(told, credits.balance))?;
+        let rows = merge(&self.rows, &step.rows)?;
         self.check_lots(credits)?;
-        self.check_sum(policy, &step.rows, credits)?;
+        self.check_sum(policy, &rows, credits)?;
+        self.check_debts(&rows, step.rows.len(), credits)?;
+        if step.told.iter().any(|told| matches!(told, Told::Idle)) {
+            self.check_idle(step, &rows, credits)?;
+        }
         let unasked = step.told.iter().map(|told| match *told {
             Told::Adjusted(units) | Told::Corrected { units, .. } => units.max(0),
             _ => 0,
         });
         let most = unasked.sum::<i64>() + self.unknown;
-        let new_debt = self.balance.min(0) - credits.balance.min(0);
+        let new_debt = self.credits.balance.min(0) - credits.balance.min(0);
         if new_debt > most {
             return Err(format!("the debt has grown by {new_debt}, but adjustments and overruns explain only {most}"));
         }
         self.coverage.add(Fault::CreditsOwed, (new_debt > 0).into());
-        self.balance = credits.balance;
+        self.count_final_totals(&rows, step.rows.len());
+        self.credits.clone_from(credits);
+        self.rows = rows;
+        Ok(())
+    }
+
+    /// Counts the events of the final totals among `rows`, of which the key still has the last `listed`.
+    fn count_final_totals(&self, rows: &[WindowUsage], listed: usize) {
+        for (age, row) in rows.iter().rev().enumerate().filter(|(_, row)| row.ended && row.from_credits() > 0) {
+            match self.rows.iter().find(|known| known.ended && known.end_us == row.end_us) {
+                Some(_) if age >= listed => self.coverage.count(Fault::CreditsInDroppedTotal),
+                Some(known) => self.coverage.add(Fault::CreditsPaidForFinalTotal, (row.owed < known.owed).into()),
+                None => {
+                    self.coverage.count(Fault::CreditsInFinalTotal);
+                    self.coverage.add(Fault::CreditsOwedByFinalTotal, (row.owed() > 0).into());
+                }
+            }
+        }
+    }
+
+    /// Checks that the idle `step` has moved no unit. Only an expiry may have turned those that were left into lost ones.
+    fn check_idle(&self, step: &Step, rows: &[WindowUsage], credits: &KeyCredits) -> CheckResult {
+        let places = |rows: &[WindowUsage], credits: &KeyCredits| {
+            let unspent =
+                Vec::from_iter(credits.lots.iter().map(|lot| (lot.id.clone(), lot.left + lot.lost, lot.expires_us)));
+            (unspent, credits.balance.min(0), rows.iter().map(WindowUsage::from_credits).sum::<u64>())
+        };
+        if places(rows, credits) != places(&self.rows, &self.credits) {
+            return Err("credits have moved, although the key was not used".to_owned());
+        }
+        let is_synced = step.told.iter().any(|told| matches!(told, Told::Synced(..)));
+        self.coverage.add(Fault::CreditsKeptAcrossSync, (is_synced && credits.balance != 0).into());
+        Ok(())
+    }
+
+    /// Checks that an erasure reports what the key had at the last read, apart from what time has taken since.
+    fn check_report(&self, policy: &str, report: &EraseResponse) -> CheckResult {
+        // An attempt reports nothing if an earlier one, whose answer was lost, has erased the key.
+        if report.policies.is_empty() {
+            return Ok(());
+        }
+        let mut balances = vec![self.credits.balance];
+        for lot in self.credits.lots.iter().filter(|lot| lot.expires_us.is_some()) {
+            balances.push(balances[balances.len() - 1] - lot.left as i64);
+        }
+        let totals = Vec::from_iter(self.rows.iter().rev().map(|row| row.used).filter(|used| *used > 0));
+        let finals = self.rows.iter().filter(|row| row.ended).count();
+        let kept = totals.len() - finals.saturating_sub(FINAL_ROWS);
+        // The end of the running window may have pushed out the oldest.
+        let fewest = kept - usize::from(finals >= FINAL_ROWS);
+        let is_right = report.policies.iter().find(|it| it.policy == policy).is_some_and(|it| {
+            let count = it.totals as usize;
+            it.lots == self.lots.len() as u64
+                && balances.contains(&it.balance)
+                && (fewest..=kept).contains(&count)
+                && it.used == totals[..count].iter().sum::<u64>()
+        });
+        if !is_right {
+            return Err("the erasure does not report what the key had".to_owned());
+        }
+        self.coverage.add(Fault::CreditsErased, (self.credits.balance != 0).into());
         Ok(())
     }
 
@@ -115,9 +193,15 @@ impl Audit {
             Told::Granted(_, Some(at)) => self.granted_at = self.granted_at.max(*at),
             Told::Unknown(units) => self.unknown += units.end() - units.start(),
             Told::Subscribed(..) => self.coverage.add(Fault::CreditsKeptAcrossPlans, (balance > 0).into()),
+            Told::Erased { has_force, report } => {
+                if *has_force != report.is_some() {
+                    return Err("the erasure must be refused exactly if it lacks force".to_owned());
+                }
+                self.coverage.add(Fault::CreditsErasureRefused, report.is_none().into());
+            }
             Told::Balances(listed) => {
                 // Lots may expire between the two reads.
-                let possible = balance - self.unknown..=self.balance + self.unknown;
+                let possible = balance - self.unknown..=self.credits.balance + self.unknown;
                 if !matches!(listed[..], [one] if possible.contains(&one)) {
                     return Err(format!("the listing must have one balance in {possible:?}, but has {listed:?}"));
                 }
@@ -129,6 +213,10 @@ impl Audit {
 
     /// Records `change`. Returns whether it may have had an effect.
     fn acknowledge(&mut self, change: &CreditChange) -> bool {
+        if self.erased.contains(&change.id) {
+            self.coverage.count(Fault::CreditsErasedIdRepeated);
+            return false;
+        }
         let Some(lot) = self.lots.get_mut(&change.id) else {
             let is_voided = change.units.is_none() && change.void_units.is_none();
             let lot = Lot {
@@ -173,11 +261,11 @@ impl Audit {
         Ok(())
     }
 
-    /// Checks the sum. No total becomes final within a run, so `rows` has all of them.
+    /// Checks the sum. `rows` has all totals, also those that the key has dropped.
     fn check_sum(&self, policy: &str, rows: &[WindowUsage], credits: &KeyCredits) -> CheckResult {
         let mut spent = 0;
         for row in rows {
-            let least = if policy == WALLET { row.used } else { 0 };
+            let least = if policy == TOPPED_UP { 0 } else { row.used };
             match row.from_credits {
                 Some(units) if (least..=row.used).contains(&units) => spent += units as i64,
                 _ => return Err(format!("{row:?} must have {least}..={} units from credits", row.used)),
@@ -191,11 +279,25 @@ impl Audit {
                 credits.balance, self.unknown
             ));
         }
-        let owed: i64 = rows.iter().map(|row| row.owed() as i64).sum();
-        if (owed + credits.balance.min(0)).abs() > self.unknown {
-            return Err(format!("the totals owe {owed}, but the balance is {}", credits.balance));
-        }
         self.coverage.add(Fault::CreditsSumExact, (self.unknown == 0).into());
+        Ok(())
+    }
+
+    /// Checks what `rows` owe, of which the key still has the last `listed`. Lots pay the oldest debt first, so the debt
+    /// consists of the latest units from credits.
+    fn check_debts(&self, rows: &[WindowUsage], listed: usize, credits: &KeyCredits) -> CheckResult {
+        let mut debt = credits.balance.min(0).unsigned_abs();
+        let mut difference = 0;
+        for (age, row) in rows.iter().rev().enumerate() {
+            let owed = debt.min(row.from_credits());
+            debt -= owed;
+            if age < listed {
+                difference += owed.abs_diff(row.owed());
+            }
+        }
+        if (difference + debt) as i64 > self.unknown {
+            return Err(format!("the totals do not owe the debt of the balance {}, latest first", credits.balance));
+        }
         Ok(())
     }
 }

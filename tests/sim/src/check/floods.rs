@@ -47,10 +47,13 @@ pub fn check_corrections(logs: &Logs, wholes: &BTreeMap<ShardId, Whole>, flood: 
     Ok(())
 }
 
-/// Checks that a full table refused no use of a key with credits. Each customer has a lot before its first use.
+/// Checks that a full table refused no erasure, and no use of a key with credits. Each customer has a lot before its first use.
 pub fn check_wallets_are_served(logs: &Logs, wholes: &BTreeMap<ShardId, Whole>, key_space: &KeySpace) -> CheckResult {
     for refused in refused(logs, wholes).filter(|refused| refused.full == Full::Table) {
         let command = refused.command.unwrapped();
+        if matches!(command, ShardCommand::Erase(_)) {
+            return Err(format!("an erasure has failed for memory: {refused:?}"));
+        }
         let has_credits = command.keys().any(|(policy, _)| key_space.policies.get(policy).is_some_and(|it| it.credits));
         if has_credits && !matches!(command, ShardCommand::Credit(_)) {
             return Err(format!("spending credits has failed for memory: {refused:?}"));

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use quorate_core::{
-    Fingerprint, Index, Limit, PolicyChange, PolicyDefs, PolicyId, Position, ShardCommand, ShardEntry, ShardId,
-    ShardVersion, Term, caps,
+    Fingerprint, Index, Limit, PolicyChange, PolicyDefs, PolicyId, Position, Revision, ShardCommand, ShardEntry,
+    ShardId, ShardVersion, Term, caps,
 };
 use quorate_law::log_generator::install;
 
@@ -44,6 +44,8 @@ pub struct Replay {
     pub wrapped: BTreeSet<Position>,
     /// The denials among them that left no record.
     pub unstored: HashSet<Position>,
+    /// The revisions that commands have read.
+    pub revisions: BTreeMap<Position, Revision>,
     /// The policies, by the position at which they came into force.
     pub policies: BTreeMap<Position, PolicyDefs>,
     /// The shard's time after each entry that has a timestamp.
@@ -171,8 +173,8 @@ struct Session {
     seen: HashSet<(u64, u32)>,
 }
 
-/// Deduplicates the log of every shard. `wholes` says only which commands were refused for lack of memory, and which
-/// idempotent ones were denied.
+/// Deduplicates the log of every shard. `wholes` says only which commands were refused for lack of memory, which
+/// idempotent ones were denied, and which revisions were read.
 pub fn all(
     logs: &Logs,
     wholes: &BTreeMap<ShardId, Whole>,
@@ -193,6 +195,7 @@ fn deduplicate(
     restored_after: Option<u64>,
 ) -> Replay {
     let mut replay = Replay { periods: periods::find(log), lineage, ..Replay::default() };
+    replay.revisions = whole.map(|whole| whole.revisions.clone()).unwrap_or_default();
     let (mut sessions, mut next) = (HashMap::<u64, Session>::new(), 1);
     let (mut now, mut records) = (0, Records::default());
     let is_full = |at: Position| whole.is_some_and(|whole| whole.refusals.contains_key(&at));

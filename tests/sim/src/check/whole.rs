@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{
-    Answer, Applied, Digest, Index, Position, Refusal, Shard, ShardCommand, ShardId, Term, caps, reasons,
+    Answer, Applied, Digest, Index, Position, Refusal, Revision, Shard, ShardCommand, ShardId, Term, caps, reasons,
 };
 
 use super::capacity::{self, BoundsCheck, DenialQuota, Room};
@@ -48,6 +48,8 @@ pub struct Whole {
     pub refusals: BTreeMap<Position, Full>,
     /// The idempotent commands that were executed and denied.
     pub denials: BTreeSet<Position>,
+    /// The revisions that commands have read. They are opaque, so no model can predict them.
+    pub revisions: BTreeMap<Position, Revision>,
     /// The indexes at which the shard was still nearly full from a cut of its capacity.
     pub shrunk: BTreeMap<u64, Cut>,
     /// The keys that commands evicted or skipped for lack of memory.
@@ -81,6 +83,7 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
         within: Ok(()),
         refusals,
         denials,
+        revisions: BTreeMap::new(),
         shrunk,
         losses,
         evicted: 0,
@@ -112,6 +115,10 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
                     && decision.limits.iter().any(|it| it.charged && it.cost.get() > 0 && it.credits().is_some())
                 {
                     whole.spent_while_full += u64::from(capacity::is_nearly_full(&shard));
+                }
+                let command = commands.get(result.receipt.place as usize).map(|command| command.unwrapped());
+                if matches!(command, Some(ShardCommand::Assign(assign)) if assign.reads_revision()) {
+                    whole.revisions.extend(result.answer.revision().map(|it| (result.receipt.position(), it)));
                 }
                 if matches!(&result.answer, Answer::Decision(decision) if !decision.allowed)
                     && let ShardCommand::Idempotent(command) = commands[result.receipt.place as usize]

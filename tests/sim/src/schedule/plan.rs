@@ -150,7 +150,7 @@ impl Plan {
             Theme::Sick | Theme::Distant => random.random_range(10_000_000..15_000_000),
             Theme::Commands => 8_000_000,
             Theme::Slow => 30_000_000,
-            // The day and the minute end 14 s into the run.
+            // The day and the minute end 14 s into the run, during the faults.
             Theme::Credits => 12_000_000,
             // The random faults must not add up to an outage that outlasts a give-up.
             Theme::Service => 18_000_000,

@@ -108,7 +108,7 @@ pub enum Theme {
     Sick,
     /// A round trip between any two nodes takes 150 ms, and no check may fail. No seed draws this theme
     Distant,
-    /// Customers buy, spend and lose credits, while plans change and shards split or are full. No seed draws this theme
+    /// Customers buy, spend and lose credits, while totals become final, plans change and keys are erased. No seed draws this theme
     Credits,
     /// Customers repeat orders at three instances of a service, and each bill must equal what was served. No seed draws this theme
     Service,

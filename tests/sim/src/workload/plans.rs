@@ -1,8 +1,8 @@
 //! The policies that have plans, and the assignments that the operator makes.
 
 use quorate_core::{
-    AlgorithmDef, Anchor, Assignment, Calendar, ChangeTime, Override, Period, PlanChange, PlanLimit, PolicyDef,
-    Portion, Stamp,
+    AlgorithmDef, Anchor, Assignment, Calendar, ChangeTime, NextPlan, Override, Period, PlanChange, PlanLimit,
+    PlanSync, PolicyDef, Portion, Stamp,
 };
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
@@ -62,6 +62,19 @@ pub(super) fn draw_change(random: &mut SmallRng, key: String, plans: &[&str], no
     }
     let anchor = Anchor::new(now_us / 1_000_000 + random.random_range(0..5), true).filter(|_| random.random());
     PlanChange::assign(Assignment::new(key, plans[random.random_range(0..plans.len())]).with_anchor(anchor))
+}
+
+/// Draws a subscription to one of `plans` or none. Its next change, if it has one, may have passed.
+pub(super) fn draw_sync(random: &mut SmallRng, plans: &[&str], now_us: i64) -> PlanSync {
+    let [present, next] = [(); 2].map(|()| draw_change(random, String::new(), plans, now_us));
+    let [present, next] = [present.assignment(), next.assignment()];
+    let at = match random.random_range(0..5) {
+        0 => Some(ChangeTime::PeriodEnd),
+        1..3 => Some(Stamp(now_us + random.random_range(-500_000..3_000_000)).into()),
+        _ => None,
+    };
+    let next = at.map(|at| NextPlan::new(next.map(|it| &*it.plan), at).with_anchor(next.and_then(|it| it.anchor)));
+    PlanSync::new(present.map(|it| &*it.plan)).with_anchor(present.and_then(|it| it.anchor)).with_next(next)
 }
 
 /// Draws the options of `change`. Half of the instants are whole seconds, at which windows end.

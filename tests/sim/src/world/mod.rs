@@ -67,6 +67,8 @@ use crate::schedule::options::Options;
 use crate::schedule::plan::Plan;
 use crate::workload::history::History;
 
+/// The time that prepaid customers get before the faults, in microseconds. Making a total final takes over 64 periods.
+const CREDITS_LEAD_US: i64 = 6_000_000;
 /// The time that a cluster gets to bootstrap, or to converge after all faults are healed, in microseconds.
 const PHASE_TIMEOUT_US: i64 = 60_000_000;
 /// The interval at which `run_until` evaluates its condition, in microseconds. It spans several ticks because
@@ -226,6 +228,9 @@ impl World {
         self.start_clients();
         if self.plan.large {
             self.bulk_load();
+        }
+        if self.plan.mix.credits {
+            self.run_for(CREDITS_LEAD_US);
         }
         self.shared.trace.line(format_args!("fault injection starts"));
         if let Some(offset_us) = self.plan.common_step {

@@ -33,6 +33,7 @@ use quorate_law::{Key, Time};
 use self::model::Model;
 pub use self::prepaid::Prepaid;
 use super::replay::Replay;
+use super::totals::rows::merge;
 use super::whole::{Full, Whole};
 use super::{CheckResult, KeySpace, true_waits};
 use crate::common::coverage::{Coverage, Fault};
@@ -193,13 +194,14 @@ fn children_of(parent: ShardId, replays: &BTreeMap<ShardId, Replay>) -> BTreeMap
 }
 
 impl ModelResults {
-    /// Compares the last step of each account that has credits with the model, unless a call may have taken effect later.
+    /// Compares the totals and the last lots of each prepaid account with the model, unless a call may have taken effect later.
     pub fn check_wallets(&self, accounts: &[Account], key_space: &KeySpace) -> CheckResult {
         let known = accounts.iter().filter(|account| !account.answers().any(|told| matches!(told, Told::Unknown(_))));
-        for Account { policy, key, steps } in known {
-            let Some(Step { rows, credits: Some(credits), .. }) = steps.last() else { continue };
+        for account @ Account { policy, key, steps } in known {
+            let Some(Step { credits: Some(credits), .. }) = steps.last() else { continue };
+            let rows = account.steps_since_erasure().iter().try_fold(Vec::new(), |rows, step| merge(&rows, &step.rows));
             let found = match key_space.fingerprint(policy, key).and_then(|(_, key)| self.wallets.get(&key)) {
-                Some(prepaid) => prepaid.compare(rows, credits),
+                Some(prepaid) => rows.and_then(|rows| prepaid.compare(&rows, credits)),
                 None => Err("no log has its acknowledged lots".to_owned()),
             };
             found.map_err(|problem| format!("{key} under {policy}: {problem}"))?;
@@ -353,6 +355,7 @@ mod tests {
             within: Ok(()),
             refusals,
             denials,
+            revisions: BTreeMap::new(),
             shrunk,
             losses,
             evicted: 1,

@@ -3,8 +3,8 @@
 use std::collections::{HashMap, HashSet};
 
 use quorate_core::{
-    Charge, Check, Cost, Fingerprint, Limit, LimitOptions, Mode, PolicyDef, PolicyDefs, PolicyId, Position, Receipt,
-    ShardCommand, ShardVersion,
+    Charge, Check, Cost, Erase, Fingerprint, Limit, LimitOptions, Mode, PolicyDef, PolicyDefs, PolicyId, Position,
+    Receipt, ShardCommand, ShardVersion,
 };
 use quorate_law::{Key, Rule, Time};
 
@@ -92,7 +92,7 @@ impl Model {
         if let Some((_, op, part)) = answer {
             self.check_request(command, options, op, &part.receipt, key_space)?;
         }
-        if operation.is_some_and(|operation| !self.operate(at, operation)) {
+        if operation.is_some_and(|operation| !self.operate(at, operation, replay)) {
             return Ok(Ok(()));
         }
         let part = answer.map(|(_, _, part)| part);
@@ -126,7 +126,7 @@ impl Model {
     }
 
     /// Executes the part of `operation` that its stand-in lacks. Returns `false` if the shard must refuse it.
-    fn operate(&mut self, at: Position, operation: &ShardCommand) -> bool {
+    fn operate(&mut self, at: Position, operation: &ShardCommand, replay: &Replay) -> bool {
         let (now, coverage) = (self.now, self.coverage.clone());
         match operation {
             ShardCommand::Lease { check, .. } => {
@@ -176,6 +176,17 @@ impl Model {
                 coverage.add(Fault::OverrideRemoved, key.reference.overridden().is_some().into());
                 key.update(|key| key.set_override(None, false));
             }
+            // Only prepaid customers are synced or erased.
+            ShardCommand::Assign(change) if change.reads_revision() || change.as_sync().is_some() => {
+                for policy in self.set.clone().iter().filter(|policy| !policy.plans.is_empty()) {
+                    let Some(prepaid) = self.prepaid(policy.id, change.fingerprint_under(policy.id)) else { continue };
+                    match change.as_sync() {
+                        Some(sync) => prepaid.sync(change.key(), sync, now),
+                        None => prepaid.revisions.extend(replay.revisions.get(&at)),
+                    }
+                }
+            }
+            ShardCommand::Erase(erase) => return self.erase(erase),
             ShardCommand::Assign(change) => {
                 let (set, assignment) = (self.set.clone(), change.assignment());
                 if assignment.as_ref().is_some_and(|new| !set.plans().contains(&*new.plan)) {
@@ -197,6 +208,22 @@ impl Model {
                 return prepaid.meter.credit(&credit.change).is_some();
             }
             _ => {}
+        }
+        true
+    }
+
+    /// Erases a key under the policies with credits. Returns `false` if that needs `force`.
+    fn erase(&mut self, erase: &Erase) -> bool {
+        let keys = Vec::from_iter(self.set.iter().map(|policy| (policy.id, erase.fingerprint_under(policy.id))));
+        let has_force = *erase == erase.clone().with_force(true);
+        if !has_force && keys.iter().any(|(policy, key)| self.prepaid(*policy, *key).is_some_and(|it| it.needs_force()))
+        {
+            return false;
+        }
+        for (policy, key) in keys {
+            if let Some(prepaid) = self.prepaid(policy, key) {
+                prepaid.erase();
+            }
         }
         true
     }
@@ -460,7 +487,7 @@ impl Model {
                 key.update(|key| key.change_policy(policy));
                 if let Some(prepaid) = &mut key.prepaid {
                     prepaid.pass(now);
-                    prepaid.meter.change_policy(policy);
+                    prepaid.change_policy(policy);
                 }
             }
         }

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use quorate_core::{PlanChange, PolicyDef, Position, Stamp};
+use quorate_core::{ChangeTime, PlanChange, PlanSync, PolicyDef, Position, Revision, Stamp, caps};
 use quorate_law::{Charge, Meter, Subscriber, Time};
 use quorate_proto::v1::{KeyCredits, WindowUsage};
 
@@ -15,25 +15,81 @@ use crate::common::coverage::{Coverage, Fault};
 pub struct Prepaid {
     pub(super) meter: Meter,
     subscriber: Subscriber,
+    /// Whether the pending change of the plan comes from a sync.
+    is_synced: bool,
+    /// The revisions that were read since the last change of the subscription. No run outlasts one.
+    pub(super) revisions: Vec<Revision>,
     /// The charges that have not been corrected.
     open: HashMap<Position, Charge>,
 }
 
+/// Returns `policy` with `keep_usage`, so that the model also has the totals that the key has dropped.
+fn keeping_totals(policy: &PolicyDef) -> PolicyDef {
+    let mut policy = policy.clone();
+    policy.keep_usage = Some(caps::ENDED_WINDOW_TTL);
+    policy
+}
+
 impl Prepaid {
     pub(super) fn new(policy: &PolicyDef) -> Prepaid {
-        Prepaid { meter: Meter::new(policy), subscriber: Subscriber::new(""), open: HashMap::new() }
+        Prepaid {
+            meter: Meter::new(&keeping_totals(policy)),
+            subscriber: Subscriber::new(""),
+            is_synced: false,
+            revisions: Vec::new(),
+            open: HashMap::new(),
+        }
+    }
+
+    pub(super) fn change_policy(&mut self, policy: &PolicyDef) {
+        self.meter.change_policy(&keeping_totals(policy));
     }
 
     /// Advances to `now`, through a scheduled change that is due.
     pub(super) fn pass(&mut self, now: Time) {
         if let Some(due) = self.subscriber.take_due(Stamp(now as i64)) {
-            self.meter.change_plan(&due);
+            if self.is_synced { self.meter.sync_plan(&due) } else { self.meter.change_plan(&due) }
         }
         self.meter.pass(now);
     }
 
     /// Accepts `change`. The plans must name no other policy with a calendar.
     pub(super) fn change_plan(&mut self, change: &PlanChange, now: Time) {
+        let is_immediate = match change.at {
+            ChangeTime::At { instant, .. } => Time::from(instant.0) <= now,
+            at => at == ChangeTime::Now,
+        };
+        // Only an immediate change that changes nothing keeps the scheduled one.
+        self.is_synced &= is_immediate && change.assignment() == self.subscriber.0.assignment.as_ref();
+        self.request(change, now);
+    }
+
+    /// Replaces the subscription of `key`, unless the revision of `sync` is stale.
+    pub(super) fn sync(&mut self, key: &str, sync: &PlanSync, now: Time) {
+        if sync.revision.is_some_and(|revision| !self.revisions.contains(&revision)) {
+            return;
+        }
+        self.subscriber.0.key = key.into();
+        self.is_synced = true;
+        for change in self.subscriber.changes_of(sync, Stamp(now as i64)) {
+            self.request(&change, now);
+        }
+    }
+
+    /// Returns whether the key has totals or a balance.
+    pub(super) fn needs_force(&self) -> bool {
+        self.meter.totals().iter().any(|total| total.used > 0)
+            || self.meter.wallet().lots().iter().any(|lot| lot.left > 0)
+    }
+
+    pub(super) fn erase(&mut self) {
+        self.meter.erase();
+        self.subscriber = Subscriber::new("");
+        self.revisions.clear();
+    }
+
+    fn request(&mut self, change: &PlanChange, now: Time) {
+        self.revisions.clear();
         let period_end = self.meter.key().period_end();
         self.subscriber.request(change, Stamp(now as i64), |_| period_end);
         self.pass(now);
@@ -58,7 +114,15 @@ impl Prepaid {
         changed
     }
 
+    /// Returns whether as many totals are final as in `rows`, unless a period has ended between the model's time and the read.
+    fn has_final_totals_of(&self, rows: &[WindowUsage]) -> bool {
+        let is_same_period = rows.last().is_some_and(|running| u128::from(running.used) == self.meter.running().used);
+        let finals = self.meter.totals().iter().filter(|total| total.is_final).count();
+        !is_same_period || finals == rows.iter().filter(|row| row.ended).count()
+    }
+
     /// Compares the model with reads that followed the key's last change, in all that time alone does not alter.
+    /// `rows` include the totals that the key has dropped.
     pub(super) fn compare(&self, rows: &[WindowUsage], credits: &KeyCredits) -> CheckResult {
         let totals = self.meter.totals();
         let expected = totals.iter().filter(|it| it.used > 0).map(|it| (it.used as u64, Some(it.from_credits)));
@@ -68,7 +132,7 @@ impl Prepaid {
         let expected = lots.iter().map(|it| (&it.id, it.left + it.lost, it.expires, it.voided_at));
         let read = credits.lots.iter();
         let read = read.map(|it| (&it.id, it.left + it.lost, it.expires_us.map(Stamp), it.voided_at_us.map(Stamp)));
-        if has_totals && read.eq(expected) {
+        if has_totals && self.has_final_totals_of(rows) && read.eq(expected) {
             return Ok(());
         }
         Err(format!("the key ends with {rows:?} and {credits:?}, but the reference model with {totals:?} and {lots:?}"))

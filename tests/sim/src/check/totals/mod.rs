@@ -6,8 +6,9 @@
 //! - Rows do not overlap, a final one never changes, and a closing one changes only by a correction.
 //! - The plan and the override are the last ones acknowledged, so no delayed attempt has undone them.
 //! - A scheduled change takes effect at its instant, and outlasts a change that changes nothing.
+//! - An erasure leaves no total and no plan, and corrections of earlier charges do nothing.
 
-mod rows;
+pub(super) mod rows;
 mod terms;
 
 use std::collections::BTreeMap;
@@ -22,8 +23,17 @@ use crate::workload::billing::{Account, Step, Told};
 /// Checks every step of every account.
 pub fn check(accounts: &[Account], coverage: &Coverage) -> CheckResult {
     for account in accounts {
-        let mut audit = Audit { coverage: coverage.clone(), ..Audit::default() };
+        let new = |first_step| Audit {
+            first_step,
+            is_prepaid: account.is_prepaid(),
+            coverage: coverage.clone(),
+            ..Audit::default()
+        };
+        let mut audit = new(0);
         for (number, step) in account.steps.iter().enumerate() {
+            if step.erasure().is_some() {
+                audit = new(number);
+            }
             let Account { key, policy, .. } = account;
             let found = audit.check_step(policy, number, step);
             found.map_err(|problem| format!("{key} under {policy}, step {number}: {problem}: {step:?}"))?;
@@ -39,9 +49,11 @@ struct ChargedAt {
     is_exact: bool,
 }
 
-/// The state of one account after the steps so far.
+/// The state of one account after the steps so far, since its erasure if it had one.
 #[derive(Default)]
 struct Audit {
+    first_step: usize,
+    is_prepaid: bool,
     /// Every window that was read, oldest first, apart from those that are empty and over.
     rows: Vec<WindowUsage>,
     /// The bounds of the sum. They differ only after an unknown outcome.
@@ -77,7 +89,7 @@ impl Audit {
     fn check_step(&mut self, policy: &str, number: usize, step: &Step) -> CheckResult {
         let rows = rows::merge(&self.rows, &step.rows)?;
         let running = rows::check_times(policy, &rows)?;
-        if !step.told.iter().any(|told| matches!(told, Told::Subscribed(..))) {
+        if !step.told.iter().any(|told| matches!(told, Told::Subscribed(..) | Told::Synced(..))) {
             let over = &rows[..rows.len() - 1];
             let is_new = |row: &&WindowUsage| self.rows.last().is_none_or(|running| running.start_us < row.end_us);
             over.iter().filter(is_new).try_for_each(|row| self.terms.check_ended(row))?;
@@ -147,6 +159,13 @@ impl Audit {
     /// Checks one answer of a step that has led to `rows`. Returns the least and the most that it adds to the sum.
     fn effect(&self, told: &Told, number: usize, step: &Step, rows: &[WindowUsage]) -> Result<(i64, i64), String> {
         let units = match *told {
+            Told::Corrected { grant, units, is_applied } if grant < self.first_step => {
+                if is_applied {
+                    return Err(format!("the charge of step {grant} was corrected after the key's erasure"));
+                }
+                self.coverage.add(Fault::CreditsCorrectedAfterErasure, (units != 0).into());
+                0
+            }
             Told::Granted(units, _) | Told::Adjusted(units @ 0..) | Told::Corrected { units: units @ 0.., .. } => units,
             Told::KeptByNode(units) => {
                 self.check_too_late(number, rows)?;
@@ -160,6 +179,7 @@ impl Audit {
             Told::Corrected { grant, is_applied: false, .. } => {
                 self.check_too_late(grant, rows)?;
                 self.coverage.count(Fault::CorrectionLate);
+                self.coverage.add(Fault::CreditsCorrectedAfterFinal, self.is_prepaid.into());
                 0
             }
             Told::Corrected { units, .. } if self.may_clear(told) => return Ok((units, 0)),
@@ -190,6 +210,7 @@ impl Audit {
                 0
             }
             Told::Subscribed(..) | Told::Overridden(_) | Told::Credited(..) | Told::Balances(_) => 0,
+            Told::Synced(..) | Told::SyncedStale { .. } | Told::Erased { .. } | Told::Idle => 0,
         };
         Ok((units, units))
     }

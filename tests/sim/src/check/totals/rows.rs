@@ -4,17 +4,22 @@ use quorate_proto::v1::{UsageResponse, WindowUsage};
 
 use crate::check::CheckResult;
 use crate::workload::billing::Step;
-use crate::workload::billing::policies::{BILLED, PREPAID};
+use crate::workload::billing::policies::{BILLED, CLOSING_ROWS, PREPAID, TOPPED_UP};
 
 /// The number of final windows that a key keeps.
-const FINAL_ROWS: usize = 3;
+pub(in crate::check) const FINAL_ROWS: usize = 3;
+
+/// Returns whether `later` is the final `row`, which can change only in that a lot pays what it owes.
+fn is_unchanged(row: &WindowUsage, later: &WindowUsage) -> bool {
+    later.owed <= row.owed && *row == WindowUsage { owed: row.owed, ..later.clone() }
+}
 
 /// Returns `read`, preceded by the rows of `known` that the key has dropped. Fails if a final row has changed or was
 /// dropped early.
-pub(super) fn merge(known: &[WindowUsage], read: &[WindowUsage]) -> Result<Vec<WindowUsage>, String> {
+pub(in crate::check) fn merge(known: &[WindowUsage], read: &[WindowUsage]) -> Result<Vec<WindowUsage>, String> {
     let is_full = read.iter().filter(|row| row.ended).count() == FINAL_ROWS;
     let mut rows = Vec::new();
-    for row in known.iter().filter(|row| row.ended && !read.contains(row)) {
+    for row in known.iter().filter(|row| row.ended && !read.iter().any(|later| is_unchanged(row, later))) {
         if !is_full || row.end_us > read[0].start_us {
             return Err(format!("the final row {row:?} has changed or is gone"));
         }
@@ -37,7 +42,12 @@ pub(super) fn check_times<'a>(policy: &str, rows: &'a [WindowUsage]) -> Result<&
     }
     let (_, final_after_ms) =
         BILLED.into_iter().chain(PREPAID).find(|(name, _)| *name == policy).expect("the policy is billed");
-    for row in over {
+    if over.iter().filter(|row| row.closing).count() > CLOSING_ROWS {
+        return Err(format!("more than {CLOSING_ROWS} totals are closing"));
+    }
+    // Later totals make these final, even if refunds empty them afterwards. So the reference model judges their number.
+    let pushed = if policy == TOPPED_UP { over.iter().take_while(|row| row.ended && !row.closing).count() } else { 0 };
+    for row in &over[pushed..] {
         let is_in_time = |final_at| if row.ended { final_at < running.end_us } else { final_at > running.start_us };
         if row.ended == row.closing || !final_after_ms.iter().any(|ms| is_in_time(row.end_us + ms * 1_000)) {
             return Err(format!("{row:?} does not follow final_after"));

@@ -1,5 +1,6 @@
 //! Compares the plan and the limit of a running window with the last changes that were acknowledged.
 
+use quorate_core::{ChangeTime, PlanSync};
 use quorate_proto::v1::{Assignment, PlanChange, Subscription, WindowUsage};
 
 use crate::check::CheckResult;
@@ -16,6 +17,24 @@ pub(super) struct Terms {
 
 fn plan_of(assignment: &Option<Assignment>) -> &str {
     assignment.as_ref().map_or("", |it| &it.plan)
+}
+
+/// Checks that the subscription `after` a sync is the one that it has asked for.
+fn check_sync(sync: &PlanSync, after: &Subscription, running: &WindowUsage) -> CheckResult {
+    let found = (plan_of(&after.assignment), after.scheduled.as_ref().map(|next| plan_of(&next.assignment)));
+    let present = sync.plan.as_deref().unwrap_or_default();
+    let is_right = match &sync.next {
+        Some(next) if sync.plan.is_some() || next.plan.is_some() => {
+            let plan = next.plan.as_deref().unwrap_or_default();
+            let instant = if let ChangeTime::At { instant, .. } = next.at { Some(instant.0) } else { None };
+            match &after.scheduled {
+                Some(it) => found == (present, Some(plan)) && instant.is_none_or(|at| at == it.at_us),
+                None => found.0 == plan && instant.is_none_or(|at| at < running.end_us),
+            }
+        }
+        _ => found == (present, None),
+    };
+    if is_right { Ok(()) } else { Err("the sync has the wrong result".to_owned()) }
 }
 
 impl Terms {
@@ -56,6 +75,12 @@ impl Terms {
                     self.check_change(change, after, running)?;
                     self.subscription.clone_from(after);
                 }
+                Told::Synced(sync, after) => {
+                    check_sync(sync, after, running)?;
+                    self.subscription.clone_from(after);
+                }
+                Told::SyncedStale { is_refused: true } => coverage.count(Fault::CreditsSyncRefused),
+                Told::SyncedStale { .. } => return Err("a sync with a stale revision was accepted".to_owned()),
                 Told::Overridden(limit) => self.limit = *limit,
                 _ => {}
             }

@@ -134,10 +134,10 @@ impl Caller {
         Caller { door, open: Vec::new() }
     }
 
-    /// Makes the use of one step.
-    pub(super) async fn act(&mut self, accounts: &[Account; 2]) -> Answers {
+    /// Makes the use of one step. If it `keeps_grants`, it seldom corrects one.
+    pub(super) async fn act(&mut self, accounts: &[Account; 2], keeps_grants: bool) -> Answers {
         let first = &accounts[0];
-        if !self.open.is_empty() && self.door.random.random() {
+        if !self.open.is_empty() && self.door.random.random() && (!keeps_grants || self.door.one_in(4)) {
             let grant = self.open.swap_remove(self.door.random.random_range(0..self.open.len()));
             return self.correct(grant, first).await.map(|told| (first.policy, told)).into_iter().collect();
         }
@@ -259,14 +259,20 @@ impl Caller {
     }
 
     async fn adjust(&mut self, id: String, account: &Account) -> Told {
-        let v1::NamedKey { policy, key } = account.name();
         let units =
             self.door.random.random_range(1..7) * if !account.is_prepaid() && self.door.one_in(3) { -1 } else { 1 };
+        self.door.adjust(id, account, units).await
+    }
+}
+
+impl Door {
+    pub(super) async fn adjust(&mut self, id: String, account: &Account, units: i64) -> Told {
+        let v1::NamedKey { policy, key } = account.name();
         let call = Some(v1::LimitsAdjustRequest { policy, key, units, ..Default::default() });
         let adjust = move |to: Attempt| async move {
             Requests::adjust(&to.node.limits(), to.request(v1::AdjustWithId { request: to.request_id(id), call })).await
         };
-        self.door.repeat(adjust).await;
+        self.repeat(adjust).await;
         Told::Adjusted(units)
     }
 }

@@ -13,7 +13,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::changes::Operator;
 use super::charges::Caller;
 use super::door::Door;
-use super::policies::{BILLED, PREPAID};
+use super::policies::{BILLED, CLOSING_ROWS, PREPAID, TOPPED_UP};
 use super::{Account, Step, Told};
 use crate::common::trace::Trace;
 use crate::workload::application::Application;
@@ -24,6 +24,14 @@ const CUSTOMERS: usize = 16;
 const PREPAID_CUSTOMERS: usize = 6;
 /// The most prepaid customers that follow one another. All their wallets fit into the reserve of one full shard.
 const PREPAID_SERIES: usize = 4;
+/// The number of prepaid customers whose totals become final. Those totals take much of that reserve.
+const AGING_CUSTOMERS: usize = 2;
+/// The step from which they end their periods.
+const FIRST_AGING_STEP: usize = 4;
+/// Their use of each such period, which exceeds its allowance.
+const AGING_UNITS: i64 = 3;
+/// A use that leaves a debt, which is still unpaid when its total becomes final.
+const LASTING_DEBT_UNITS: i64 = 100;
 
 /// Answers, each with the policy of the account that it concerns.
 pub(super) type Answers = Vec<(&'static str, Told)>;
@@ -53,8 +61,9 @@ async fn one_after_another(mut door: Door, slot: usize, is_prepaid: bool, trace:
             door.pause(300).await;
             continue;
         }
-        let mut customer = Customer::new(door.fork(), format!("{{b{slot}-{}}}", customers.len()), is_prepaid);
-        Box::pin(customer.live(trace)).await;
+        let ages = is_prepaid && slot < AGING_CUSTOMERS && customers.is_empty();
+        let mut customer = Customer::new(door.fork(), format!("{{b{slot}-{}}}", customers.len()), is_prepaid, ages);
+        Box::pin(customer.live(ages, trace)).await;
         customers.push(customer);
     }
     join_all(customers.iter_mut().map(|customer| customer.finish(trace))).await;
@@ -67,27 +76,49 @@ impl Account {
     }
 
     /// Returns whether the key would keep one more row, even if all its rows became final before the next read.
-    /// No row of a prepaid customer becomes final within a run.
+    /// A prepaid customer's rows become final one at a time, as later ones push them.
     pub(super) fn may_grow(&self) -> bool {
+        self.is_prepaid() || self.open_rows() < ENDED_WINDOWS
+    }
+
+    /// Returns the number of totals that were not final at the last read.
+    fn open_rows(&self) -> usize {
         let rows = self.steps.last().into_iter().flat_map(|step| &step.rows);
-        self.is_prepaid() || rows.filter(|row| !row.ended && row.used > 0).count() < ENDED_WINDOWS
+        rows.filter(|row| !row.ended && row.used > 0).count()
     }
 }
 
 impl Customer {
-    fn new(mut door: Door, key: String, is_prepaid: bool) -> Customer {
+    fn new(mut door: Door, key: String, is_prepaid: bool, ages: bool) -> Customer {
         let all = if is_prepaid { &PREPAID[..] } else { &BILLED[..] };
-        let policies = all.sample_array(&mut door.random).expect("there are two policies");
+        // Only the first of these has periods that a change of the plan ends.
+        let policies = if ages { PREPAID } else { all.sample_array(&mut door.random).expect("there are two policies") };
         let accounts = policies.map(|(policy, _)| Account { policy, key: key.clone(), steps: Vec::new() });
         Customer { accounts, caller: Caller::new(door.fork()), operator: Operator::new(door.fork()), door }
     }
 
-    async fn live(&mut self, trace: &Trace) {
-        if self.accounts[0].is_prepaid() {
+    /// Makes the customer's steps. If it `ages`, it also makes totals final.
+    async fn live(&mut self, ages: bool, trace: &Trace) {
+        let is_prepaid = self.accounts[0].is_prepaid();
+        if is_prepaid {
             self.open_wallets(trace).await;
         }
-        for _ in 0..self.door.random.random_range(3..24) {
-            let (mut answers, changes) = join(self.caller.act(&self.accounts), self.operator.act(&self.accounts)).await;
+        let steps = self.door.random.random_range(if ages { 16..28 } else { 3..24 });
+        let erases_at = (is_prepaid && self.door.one_in(2)).then(|| self.door.random.random_range(steps / 2..steps));
+        for step in 0..steps {
+            if erases_at == Some(step) {
+                Box::pin(self.erase(trace)).await;
+            } else if is_prepaid && self.door.one_in(10) {
+                let synced = Box::pin(self.operator.sync(&self.accounts[0].key)).await;
+                self.end_idle_step(vec![(TOPPED_UP, synced)], trace).await;
+            }
+            let is_aging = ages && step >= FIRST_AGING_STEP && erases_at.is_none_or(|at| step < at);
+            if is_aging && (self.accounts[0].open_rows() < CLOSING_ROWS || self.door.one_in(3)) {
+                Box::pin(self.age(trace)).await;
+            }
+            let keeps_grants = ages && step < FIRST_AGING_STEP;
+            let (mut answers, changes) =
+                join(self.caller.act(&self.accounts, keeps_grants), self.operator.act(&self.accounts)).await;
             answers.extend(changes);
             let is_unknown = answers.iter().any(|(_, told)| matches!(told, Told::Unknown(_)));
             self.end_step(answers, trace).await;
@@ -103,6 +134,41 @@ impl Customer {
         for account in &self.accounts {
             answers.push((account.policy, self.door.change_credits(account).await));
         }
+        self.end_step(answers, trace).await;
+    }
+
+    /// Uses and ends so many periods that the oldest totals become final, but none is dropped before it was read as such.
+    async fn age(&mut self, trace: &Trace) {
+        let account = &self.accounts[0];
+        let count = CLOSING_ROWS + ENDED_WINDOWS - account.open_rows();
+        let mut units =
+            if count > CLOSING_ROWS / 2 && self.door.random.random() { LASTING_DEBT_UNITS } else { AGING_UNITS };
+        let mut answers = Answers::new();
+        for nth in 0..count {
+            let id = format!("{}-{}-{nth}", account.key, account.steps.len());
+            let told = join(self.door.adjust(id, account, units), self.operator.end_period(&account.key)).await;
+            answers.extend([(account.policy, told.0), (account.policy, told.1)]);
+            units = AGING_UNITS;
+            if self.door.app.stop.load(Ordering::Relaxed) {
+                break;
+            }
+        }
+        self.end_step(answers, trace).await;
+    }
+
+    /// Asks for the key's erasure. If that is granted, the customer signs up again.
+    async fn erase(&mut self, trace: &Trace) {
+        let has_lasting_total = self.accounts[0].answers().any(|told| matches!(told, Told::Adjusted(_)));
+        let has_force = !has_lasting_total || self.door.one_in(2);
+        let told = self.operator.erase(&self.accounts[0].key, has_force).await;
+        self.end_idle_step(self.accounts.iter().map(|account| (account.policy, told.clone())).collect(), trace).await;
+        if has_force {
+            self.open_wallets(trace).await;
+        }
+    }
+
+    async fn end_idle_step(&mut self, mut answers: Answers, trace: &Trace) {
+        answers.extend(self.accounts.iter().map(|account| (account.policy, Told::Idle)));
         self.end_step(answers, trace).await;
     }
 

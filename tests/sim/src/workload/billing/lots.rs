@@ -7,17 +7,16 @@ use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 
 use super::door::{Attempt, Door};
-use super::{Account, Told};
+use super::{Account, Step, Told};
 use crate::environment::clock::EPOCH;
 
-impl Account {
-    fn credit_changes(&self) -> impl Iterator<Item = &CreditChange> {
-        self.answers().filter_map(|told| if let Told::Credited(change, _) = told { Some(change) } else { None })
-    }
+fn credit_changes(steps: &[Step]) -> Vec<&CreditChange> {
+    let answers = steps.iter().flat_map(|step| &step.told);
+    answers.filter_map(|told| if let Told::Credited(change, _) = told { Some(change) } else { None }).collect()
 }
 
 impl Door {
-    /// Adds or voids a lot of `account`, with a new ID or an earlier one. The first change is an add.
+    /// Adds or voids a lot of `account`, with a new ID or an earlier one. A key without lots gets a new one.
     pub(super) async fn change_credits(&mut self, account: &Account) -> Told {
         let change = self.draw_credit_change(account);
         let request = v1::CreditsChangeRequest::new(account.policy, change.clone());
@@ -27,19 +26,20 @@ impl Door {
     }
 
     fn draw_credit_change(&mut self, account: &Account) -> CreditChange {
-        let earlier: Vec<&CreditChange> = account.credit_changes().collect();
+        let earlier = credit_changes(&account.steps);
+        let kept = credit_changes(account.steps_since_erasure());
         let id = match earlier.choose(&mut self.random) {
-            Some(known) if self.one_in(2) => known.id.clone(),
+            Some(known) if !kept.is_empty() && self.one_in(2) => known.id.clone(),
             _ => format!("lot-{}", earlier.len()),
         };
-        if !earlier.is_empty() && self.one_in(4) {
+        if !kept.is_empty() && self.one_in(4) {
             return CreditChange::partial_void(&account.key, id, self.random.random_range(1..25));
         }
-        if !earlier.is_empty() && self.one_in(3) {
+        if !kept.is_empty() && self.one_in(3) {
             return CreditChange::void(&account.key, id);
         }
-        // A repeat must have the same units, but may have another expiry.
-        let units = earlier.iter().filter(|it| it.id == id).find_map(|it| it.units);
+        // A repeat must have the same units unless its lot was erased, but may have another expiry.
+        let units = kept.iter().filter(|it| it.id == id).find_map(|it| it.units);
         let units = units.unwrap_or_else(|| self.random.random_range(3..30));
         let lifetime_us: i64 = self.random.random_range(-200_000..4_000_000);
         let expiry = match self.random.random_range(0..5) {

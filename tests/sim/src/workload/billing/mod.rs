@@ -4,9 +4,11 @@
 //!
 //! Invariants, which let the [checker](crate::check::totals) demand an exact sum after every step:
 //! - A call that can be repeated is repeated until its outcome is known. Any other unknown outcome ends the steps.
-//! - A step adds at most one row, and only if that cannot push out a row that has not been read as final.
+//! - A step adds only so many rows that it cannot push out one that has not been read as final.
 //! - A *prepaid* customer, whose policies have credits, first adds a lot under each, so no later use may fail for memory.
 //!   It gets no reset, after which no listing would show a total's credits, and no negative adjustment.
+//! - An erasure is a step of its own, and the next one adds new lots. A customer asks for at most one, because a refusal
+//!   leaves no record, so a late copy of the refused call could succeed after a later erasure.
 
 mod changes;
 mod charges;
@@ -17,7 +19,7 @@ pub mod policies;
 
 use std::ops::RangeInclusive;
 
-use quorate_core::CreditChange;
+use quorate_core::{CreditChange, PlanSync};
 use quorate_proto::v1;
 
 /// The ledger of one key under one policy.
@@ -37,7 +39,13 @@ impl Account {
         self.steps.iter().flat_map(|step| &step.told)
     }
 
-    fn is_prepaid(&self) -> bool {
+    /// Returns the steps from the key's erasure on, or all if it had none.
+    pub fn steps_since_erasure(&self) -> &[Step] {
+        &self.steps[self.steps.iter().rposition(|step| step.erasure().is_some()).unwrap_or(0)..]
+    }
+
+    /// Returns whether the policy has credits.
+    pub fn is_prepaid(&self) -> bool {
         policies::PREPAID.iter().any(|(name, _)| *name == self.policy)
     }
 }
@@ -51,6 +59,13 @@ pub struct Step {
     pub rows: Vec<v1::WindowUsage>,
     /// The key's balance and lots, if its policy has credits.
     pub credits: Option<v1::KeyCredits>,
+}
+
+impl Step {
+    /// Returns the report of the erasure, if the step has erased the key.
+    pub fn erasure(&self) -> Option<&v1::EraseResponse> {
+        self.told.iter().find_map(|told| if let Told::Erased { report, .. } = told { report.as_deref() } else { None })
+    }
 }
 
 /// The meaning of an answer for one account.
@@ -81,6 +96,22 @@ pub enum Told {
     Unknown(RangeInclusive<i64>),
     /// This change of the plan has led to this subscription.
     Subscribed(v1::PlanChange, Box<v1::Subscription>),
+    /// This sync has led to this subscription.
+    Synced(Box<PlanSync>, Box<v1::Subscription>),
+    /// A sync was answered, whose revision an acknowledged sync had used before.
+    SyncedStale {
+        /// Whether it was refused for that.
+        is_refused: bool,
+    },
+    /// An erasure was answered.
+    Erased {
+        /// Whether it had `force`. If not, the key had a total that nothing can lower to 0.
+        has_force: bool,
+        /// The report, or `None` if it was refused for lack of `force`.
+        report: Option<Box<v1::EraseResponse>>,
+    },
+    /// The step has neither used the key nor added or voided a lot.
+    Idle,
     /// The override was set or removed. One without an end has this limit.
     Overridden(Option<u64>),
     /// A listing of the policy's final windows, or else of its running ones, had these rows of the key.

@@ -11,11 +11,13 @@ pub const BILLED: [(&str, [i64; 4]); 3] = [
     ("billed-daily", [2_000, 2_000, 0, 3_000]),
 ];
 /// A calendar with a small allowance, plans and credits.
-pub(super) const TOPPED_UP: &str = "prepaid-daily";
+pub const TOPPED_UP: &str = "prepaid-daily";
 /// A policy with credits, but no allowance and no plans. One of its windows ends 14 s into a run.
 pub const WALLET: &str = "prepaid-wallet";
 /// The policies with credits, in the form of [`BILLED`].
 pub const PREPAID: [(&str, [i64; 4]); 2] = [(TOPPED_UP, [3_600_000; 4]), (WALLET, [3_600_000; 4])];
+/// The most closing totals of a key. With credits, `final_after` is at least an hour, so only this makes a total final in a run.
+pub const CLOSING_ROWS: usize = 64;
 /// A policy that decisions leave out, although callers list it.
 pub(super) const DISABLED: &str = "unbilled";
 /// The plans. The second has its own short window, and the third is unlimited.
