@@ -12,7 +12,7 @@ use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::listing::{Listing, Row};
 use crate::output::{Format, note, show};
-use crate::views::credits::{BalanceView, CreditedView, KeyLotView, LotView, WalletView};
+use crate::views::credits::{BalanceView, CreditedView, KeyLotView, LotView, WalletView, void_shortfall};
 
 /// The subcommands of `credits`.
 #[derive(Debug, Subcommand)]
@@ -106,16 +106,24 @@ async fn send(global: &Global, policy: String, change: CreditChange) -> Outcome 
     if let Some(problem) = change.problem() {
         return Err(Failure::usage(problem));
     }
-    let credited = connect::admin(global)?.credits_change(&policy, change.clone()).await.map_err(|error| {
+    let admin = connect::admin(global)?;
+    let credited = admin.credits_change(&policy, change.clone()).await.map_err(|error| {
         let mut failure = Failure::from(error);
         if failure.may_be_done {
             failure.message += "\nit is safe to repeat the command with the same --id";
         }
         failure
     })?;
+    let mut shortfall = None;
+    // The answer leaves out what earlier voids have taken. The void is made, even if this read fails.
+    if change.void_units.is_some_and(|units| credited.units < units)
+        && let Ok(credits) = admin.credits_get(&policy, &change.key).await
+    {
+        shortfall = credits.lots.iter().find(|lot| lot.id == change.id).and_then(void_shortfall);
+    }
     let view = CreditedView::new(policy, change, credited);
     show(global.output, &view)?;
-    if let Some(warning) = view.warning() {
+    if let Some(warning) = shortfall.as_deref().or(view.warning()) {
         note(&format!("quorate: warning: {warning}"));
     }
     Ok(Code::Ok)

@@ -51,6 +51,16 @@ impl CreditedView {
     }
 }
 
+/// Returns the warning for a lot whose partial void has asked for more than it could take.
+pub(crate) fn void_shortfall(lot: &CreditLot) -> Option<String> {
+    let asked = lot.void_units.filter(|asked| lot.units > 0 && *asked > lot.lost)?;
+    Some(if asked > lot.units {
+        format!("the lot has only {} units in all, and {} of them were spent", count(lot.units), count(lot.spent()))
+    } else {
+        format!("{} of these units were already spent; a void causes no debt", count(asked - lot.lost))
+    })
+}
+
 impl View for CreditedView {
     fn table(&self) -> String {
         let (id, units) = (&self.id, count(self.units));
@@ -252,5 +262,17 @@ mod tests {
         let lot = LotView::from(lot);
         assert_eq!(lot.fields(), ["'007", "9", "4", "2", "", ""]);
         assert_eq!(KeyLotView { key: "=1".into(), lot }.fields(), ["'=1", "'007", "", "9", "3", "2", "4", "", "", "2"]);
+    }
+
+    #[test]
+    fn partial_void_that_falls_short_says_by_how_much() {
+        let warning = |units, lost, asked| {
+            let mut lot = CreditLot::default();
+            (lot.units, lot.lost, lot.void_units) = (units, lost, Some(asked));
+            void_shortfall(&lot)
+        };
+        assert_eq!(warning(500, 100, 300).unwrap(), "200 of these units were already spent; a void causes no debt");
+        assert_eq!(warning(500, 100, 900).unwrap(), "the lot has only 500 units in all, and 400 of them were spent");
+        assert_eq!((warning(500, 300, 300), warning(0, 0, 300)), (None, None));
     }
 }
