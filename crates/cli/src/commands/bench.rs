@@ -268,14 +268,17 @@ async fn show_progress(
     bar.set_style(ProgressStyle::with_template("{elapsed} {msg}").unwrap_or_else(|_| ProgressStyle::default_spinner()));
     let mut every = tokio::time::interval(Duration::from_millis(500));
     let mut before = 0;
+    // A new listener in each turn could miss a signal that arrives together with a tick.
+    let mut interrupted = std::pin::pin!(async {
+        if tokio::signal::ctrl_c().await.is_ok() {
+            stop();
+        }
+        std::future::pending().await
+    });
     loop {
         tokio::select! {
             _ = every.tick() => {}
-            interrupted = tokio::signal::ctrl_c() => {
-                if interrupted.is_ok() {
-                    stop();
-                }
-            }
+            never = &mut interrupted => return never,
         }
         let (done, failed) = so_far();
         let of = total.map_or(String::new(), |total| format!(" of {}", count(total)));
