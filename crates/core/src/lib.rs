@@ -71,6 +71,8 @@ pub use shard::idempotency::{FollowUp, IdempotencyUsage};
 pub use shard::inspect::{KeyStatus, OverridePage};
 pub use shard::keys::shares::{Budget, MemoryShare, Owner};
 pub use shard::listing::{Cursor, Page, WindowUsage};
+#[doc(hidden)]
+pub use shard::long_step::LongStep;
 pub use shard::lookahead::{EarlyDecision, Lookahead, WaitReason};
 pub use shard::preview::{AssignPreview, OrderWarning};
 pub use shard::recent_charges::RecentCharges;

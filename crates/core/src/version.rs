@@ -61,6 +61,8 @@ impl ShardVersion {
     pub(crate) const STATED_RETURNS: ShardVersion = ShardVersion(7);
     /// The first version in which totals that only `keep_usage` keeps give way to a key's next one.
     pub(crate) const YIELDING_TOTALS: ShardVersion = ShardVersion(7);
+    /// The first version that bounds the sweep by its work, and sums the digests of a bucket's reservations.
+    pub const BOUNDED_STEPS: ShardVersion = ShardVersion(7);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(7);
 

@@ -11,15 +11,18 @@
 use super::fields::{get_cost, get_position, get_time, put_position};
 use super::{DecodeError, Reader};
 use crate::caps;
-use crate::limit::{HeldBucket, Hold, Permits, SlidingLog, State};
+use crate::limit::{HeldBucket, Hold, Holds, Permits, SlidingLog, State};
 use crate::units::{Micros, Stamp};
 use crate::varint::{put_int, put_uint, put_wide_int};
 
-/// The kinds 8, 9, 11, 12 and 14 are those of [states with metadata](super::state).
+/// The kinds 8, 9, 11, 12, 14 and 15 are those of [states with metadata](super::state).
 const CALENDAR: u8 = 6;
 const PERMITS: u8 = 7;
 const FIRST_USE: u8 = 10;
 const LOG_WITH_WINDOW: u8 = 13;
+const HOLDS: u8 = 5;
+/// The fields of [`HOLDS`], for a bucket that has the digest of version 7.
+const SUMMED_HOLDS: u8 = 16;
 
 pub(super) fn put_usage(out: &mut Vec<u8>, state: &State) {
     match state {
@@ -48,10 +51,10 @@ pub(super) fn put_usage(out: &mut Vec<u8>, state: &State) {
             put_log(out, log);
         }
         State::HeldBucket(bucket) => {
-            out.push(5);
+            out.push(if bucket.holds.is_summed() { SUMMED_HOLDS } else { HOLDS });
             put_wide_int(out, bucket.full_at);
             put_uint(out, bucket.holds.len() as u64);
-            for hold in &bucket.holds {
+            for hold in bucket.holds.iter() {
                 put_position(out, hold.id);
                 put_uint(out, hold.cost.get());
                 put_int(out, hold.expires.0);
@@ -83,7 +86,7 @@ pub(super) fn get_usage(from: &mut Reader<'_>) -> Result<State, DecodeError> {
         2 => State::TokenBucket { full_at: get_bucket_time(from)? },
         3 => State::LeakyBucket { next: get_bucket_time(from)? },
         4 => State::SlidingLog(Box::new(get_log(from)?)),
-        5 => State::HeldBucket(Box::new(get_held(from)?)),
+        kind @ (HOLDS | SUMMED_HOLDS) => State::HeldBucket(Box::new(get_held(from, kind)?)),
         CALENDAR => get_calendar(from)?,
         FIRST_USE => get_first_use(from)?,
         LOG_WITH_WINDOW => get_log_with_window(from)?,
@@ -128,7 +131,7 @@ fn get_log_with_window(from: &mut Reader<'_>) -> Result<State, DecodeError> {
     Ok(State::SlidingLog(Box::new(log)))
 }
 
-fn get_held(from: &mut Reader<'_>) -> Result<HeldBucket, DecodeError> {
+fn get_held(from: &mut Reader<'_>, kind: u8) -> Result<HeldBucket, DecodeError> {
     let full_at = get_bucket_time(from)?;
     let count = from.count(4)?;
     if !(1..=caps::HOLDS_PER_KEY).contains(&count) {
@@ -143,9 +146,8 @@ fn get_held(from: &mut Reader<'_>) -> Result<HeldBucket, DecodeError> {
         }
         holds.push(Hold { id, cost, expires });
     }
-    if !holds.is_sorted_by_key(|hold| (hold.expires, hold.id)) {
-        return Err(DecodeError::OutOfBounds("the order of a bucket's reservations"));
-    }
+    let holds = Holds::restored(holds, kind == SUMMED_HOLDS)
+        .ok_or(DecodeError::OutOfBounds("the order of a bucket's reservations"))?;
     Ok(HeldBucket { full_at, holds })
 }
 

@@ -3,11 +3,12 @@
 use super::calendar_window::CalendarWindow;
 use super::first_use::FirstUseWindow;
 use super::fixed_window::FixedWindow;
+use super::holds::{Hold, Holds};
 use super::permits::Permits;
 use super::sliding_counter::SlidingCounter;
 use super::sliding_log;
 use super::state::{State, leaky_bucket, token_bucket};
-use super::token_bucket::{BucketView, HeldBucket, Hold};
+use super::token_bucket::{BucketView, HeldBucket};
 use super::verdict::{LimitStatus, Verdict};
 use crate::ids::Position;
 use crate::policy::AlgorithmDef;
@@ -151,9 +152,14 @@ impl State {
                     self.set_bucket(full_at, view.live().len());
                     return None;
                 };
-                let mut bucket = HeldBucket { full_at: view.full_at(), holds: view.live().to_vec() };
-                bucket.hold(Hold { id: position, cost, expires });
-                *self = State::HeldBucket(Box::new(bucket));
+                let full_at = view.full_at();
+                self.set_bucket(full_at, view.live().len());
+                let mut bucket = match std::mem::replace(self, State::NEW) {
+                    State::HeldBucket(bucket) => bucket,
+                    _ => Box::new(HeldBucket { full_at, holds: Holds::default() }),
+                };
+                bucket.holds.add(Hold { id: position, cost, expires });
+                *self = State::HeldBucket(bucket);
             }
             AlgorithmDef::LeakyBucket { queue, rate } => {
                 let next = leaky_bucket(queue, rate).0.charged(self.next(), t, cost.get());

@@ -218,12 +218,13 @@ impl State {
 
     /// Returns whether the state needs shard version 6.
     pub(crate) fn needs_version_6(&self) -> bool {
-        self.record().is_some_and(UsageRecord::needs_version_6)
+        self.record().is_some_and(UsageRecord::needs_version_6) || self.needs_version_7()
     }
 
     /// Returns whether the state needs shard version 7.
     pub(crate) fn needs_version_7(&self) -> bool {
         self.record().is_some_and(UsageRecord::needs_version_7)
+            || matches!(self.usage(), State::HeldBucket(bucket) if bucket.holds.is_summed())
     }
 
     /// Voids the charges before `position`, where the key's first-use window has lost its last unit. The next window may

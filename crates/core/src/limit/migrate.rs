@@ -87,6 +87,9 @@ impl State {
                 let view = self.view(old, t);
                 let (full_at, live) = (old.migrate(new, view, t), view.live().len());
                 self.set_bucket(full_at, live);
+                if let State::HeldBucket(bucket) = &mut self {
+                    bucket.holds.forget_rate();
+                }
             }
             (
                 &A::LeakyBucket { queue, rate },

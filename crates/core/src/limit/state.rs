@@ -140,7 +140,7 @@ impl State {
     /// Returns the number of unexpired reservations at `t`.
     pub(crate) fn holds(&self, t: Stamp) -> usize {
         match self.usage() {
-            State::HeldBucket(bucket) => bucket.holds.iter().filter(|hold| hold.expires > t).count(),
+            State::HeldBucket(bucket) => bucket.holds.live_at(t),
             _ => 0,
         }
     }
@@ -200,11 +200,7 @@ impl State {
         match self {
             State::HeldBucket(bucket) if live > 0 => {
                 bucket.full_at = full_at;
-                bucket.holds.drain(..bucket.holds.len() - live);
-                // The memory budget counts only the remaining holds, so release the spare capacity.
-                if bucket.holds.capacity() > 2 * live + 8 {
-                    bucket.holds.shrink_to_fit();
-                }
+                bucket.holds.keep_last(live);
             }
             _ => *self = State::TokenBucket { full_at },
         }

@@ -5,40 +5,28 @@
 //! so that their actual cost can be charged at the time when it becomes known.
 //!
 //! Invariants:
-//! - A held bucket has at least one hold, and its holds are sorted by expiry, then by receipt.
+//! - A held bucket has at least one hold.
 //! - An expired hold counts as fully used, charged at its expiry.
 //! - With h units held, level = (B - h) - backlog / P. A reservation moves its units from the level into h and leaves
 //!   `full_at` unchanged. A settlement moves them back and charges the actual cost.
 
 use super::exact::{div_down, scale_down};
+use super::holds::{Hold, Holds, after_expiries};
 use super::pace::Pace;
 use super::verdict::{LimitStatus, Verdict};
 use crate::caps::UNITS;
-use crate::ids::Position;
 use crate::units::{Cost, Micros, Stamp};
 
 /// The parameters of a token bucket: its capacity and refill rate.
 #[derive(Clone, Copy)]
 pub(super) struct TokenBucket(pub(super) Pace);
 
-/// The units of a token bucket that one reservation holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Hold {
-    /// The log position from the reservation's receipt.
-    pub(crate) id: Position,
-    /// The number of units held.
-    pub(crate) cost: Cost,
-    /// The time at which the hold, if still unsettled, counts as fully used.
-    pub(crate) expires: Stamp,
-}
-
 /// The state of a token bucket with open reservations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HeldBucket {
     /// The time at which the bucket has refilled to its capacity minus the held units, in 1/R microseconds.
     pub(crate) full_at: i128,
-    /// The open reservations, sorted by expiry, then by receipt.
-    pub(crate) holds: Vec<Hold>,
+    pub(crate) holds: Holds,
 }
 
 /// A read-only view of a token bucket at one time, with the holds that have not expired by then.
@@ -47,20 +35,23 @@ pub(super) struct BucketView<'a> {
     full_at: i128,
     live: &'a [Hold],
     held: u64,
-}
-
-fn held(holds: &[Hold]) -> u64 {
-    holds.iter().map(|hold| hold.cost.get()).sum()
+    /// The bucket's holds, if all of them are `live`.
+    all: Option<&'a Holds>,
 }
 
 impl<'a> BucketView<'a> {
     pub(super) fn plain(full_at: i128) -> Self {
-        BucketView { full_at, live: &[], held: 0 }
+        BucketView { full_at, live: &[], held: 0, all: None }
     }
 
     /// Returns the view in which none of the bucket's holds has expired.
     pub(super) fn before_expiries(bucket: &'a HeldBucket) -> Self {
-        BucketView { full_at: bucket.full_at, live: &bucket.holds, held: held(&bucket.holds) }
+        BucketView {
+            full_at: bucket.full_at,
+            live: &bucket.holds,
+            held: bucket.holds.units(),
+            all: Some(&bucket.holds),
+        }
     }
 
     /// Returns the unexpired holds.
@@ -76,15 +67,15 @@ impl<'a> BucketView<'a> {
 impl TokenBucket {
     /// Returns the view at `t`, in which every expired hold has been charged in full.
     pub(super) fn at(self, bucket: &HeldBucket, t: Stamp) -> BucketView<'_> {
-        let (mut full_at, mut live) = (bucket.full_at, bucket.holds.as_slice());
-        while let Some((hold, rest)) = live.split_first().filter(|(hold, _)| hold.expires <= t) {
-            live = rest;
+        let mut view = BucketView::before_expiries(bucket);
+        while let Some((hold, rest)) = view.live.split_first().filter(|(hold, _)| hold.expires <= t) {
+            view = BucketView { live: rest, held: view.held - hold.cost.get(), all: None, ..view };
             if crate::planted!(ExpiredHoldRefunded) {
                 continue;
             }
-            full_at = self.0.charged(full_at, hold.expires, hold.cost.get());
+            view.full_at = self.0.charged(view.full_at, hold.expires, hold.cost.get());
         }
-        BucketView { full_at, live, held: held(live) }
+        view
     }
 
     /// Returns the level that the bucket refills to: its capacity minus the held units. Negative only if the capacity
@@ -146,7 +137,7 @@ impl TokenBucket {
             }
             from = next.expires;
             let full_at = self.0.charged(view.full_at, next.expires, next.cost.get());
-            view = BucketView { full_at, live: rest, held: view.held - next.cost.get() };
+            view = BucketView { full_at, live: rest, held: view.held - next.cost.get(), all: None };
         }
         let wait = self.0.span(self.shortfall(view, from, cost));
         super::exact::span(i128::from(from.0) - i128::from(t.0) + i128::from(wait.0))
@@ -169,8 +160,10 @@ impl TokenBucket {
 
     /// Returns the time at which the bucket is full if every open hold expires unsettled, in 1/R microseconds.
     pub(super) fn full_at_after_expiries(self, view: BucketView<'_>) -> i128 {
-        let used = |full_at, hold: &Hold| self.0.charged(full_at, hold.expires, hold.cost.get());
-        view.live.iter().fold(view.full_at, used)
+        match view.all {
+            Some(all) => all.after_expiries(self.0, view.full_at),
+            None => after_expiries(self.0, view.full_at, view.live),
+        }
     }
 
     /// Returns `full_at` after charging a settlement's `actual` cost at `t`. `view` must no longer include the settled
@@ -214,13 +207,5 @@ impl TokenBucket {
         let level = self.max_level(view) * old_period - self.0.backlog(view.full_at, t);
         let level = scale_down(level, new_period, old_period);
         new.0.moment(t) + (new.max_level(view) * new_period - level).max(0)
-    }
-}
-
-impl HeldBucket {
-    /// Records the units that a reservation holds. Keeps the holds ordered by expiry, then by log position.
-    pub(super) fn hold(&mut self, hold: Hold) {
-        let place = self.holds.partition_point(|other| (other.expires, other.id) <= (hold.expires, hold.id));
-        self.holds.insert(place, hold);
     }
 }

@@ -183,7 +183,7 @@ impl State {
         let (full_at, live) = (view.full_at(), view.live().len());
         self.set_bucket(full_at, live);
         if let State::HeldBucket(bucket) = self {
-            bucket.holds.retain(|hold| hold.id != receipt);
+            bucket.holds.remove(receipt);
         }
         let view = self.view(rule, t);
         let (full_at, live) = (rule.settled(view, t, actual), view.live().len());

@@ -97,7 +97,10 @@ impl Shard {
             needed if needed <= self.version() => {
                 let (before, receipt) = self.begin(term, index, stamp);
                 let (receipt, answer) = self.execute(command, &receipt);
-                self.keys.sweep(1, before);
+                match command {
+                    ShardCommand::Tick => self.keys.sweep_at_tick(before),
+                    _ => self.keys.sweep(1, before),
+                }
                 return CommandResult { place: 0, receipt, answer };
             }
             _ => reasons::needs_upgrade(self.version()),
@@ -132,7 +135,10 @@ impl Shard {
             }
             groups.extend(answers);
         }
-        self.keys.sweep(receipt.place.into(), before);
+        match &list.steps[..] {
+            [only] if matches!(only.group.commands[..], [(_, ShardCommand::Tick)]) => self.keys.sweep_at_tick(before),
+            _ => self.keys.sweep(receipt.place.into(), before),
+        }
         Applied { groups }
     }
 
@@ -151,7 +157,7 @@ impl Shard {
     }
 
     /// Advances the shard to an entry's time. Returns the previous time and the receipt of the entry's first command.
-    fn begin(&mut self, term: Term, index: Index, stamp: Stamp) -> (Stamp, Receipt) {
+    pub(super) fn begin(&mut self, term: Term, index: Index, stamp: Stamp) -> (Stamp, Receipt) {
         let before = self.stamp();
         self.advance(stamp);
         self.keys.position = Position { index, place: 0 };

@@ -1,8 +1,8 @@
 //! The table of assigned keys.
 //!
 //! A check names its key only by a fingerprint, whose table hash differs under each policy. So the table is ordered by
-//! the ring hash, and a lookup hashes the text of each assigned key with that ring hash. Nearly always there is one. A
-//! key's states are therefore not marked, and a plan can name another policy without visiting its keys.
+//! the ring hash, and a lookup hashes the text of each assigned key with that ring hash. Nearly always there is one, and
+//! [a crowded tag has an index](super::tag_index). A key's states are therefore not marked, and a plan can name another policy without visiting its keys.
 //!
 //! Invariants: `sum`, `bytes` and the sizes are the totals over all entries, and there is a `secret` if there are any.
 
@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::member::Member;
+use super::tag_index::{Full, TagIndexes};
 use crate::digest::{Hash, Part, Sum};
 use crate::ids::PolicyId;
 use crate::invariant::{InvariantError, ensure_equal};
@@ -18,6 +19,9 @@ use crate::policy::Assignment;
 use crate::ring::HashRange;
 use crate::table::Key;
 use crate::table::pages::{Pages, Slot};
+
+/// The number of a tag's members that a lookup tries before it uses an index.
+const UNINDEXED_MEMBERS: usize = 4;
 
 /// The number of keys of each plan that has any.
 type Sizes = BTreeMap<Arc<str>, u64>;
@@ -51,6 +55,7 @@ pub(crate) struct Assignments {
     scheduled: Sizes,
     bytes: u64,
     sum: Sum,
+    tag_indexes: TagIndexes,
 }
 
 /// Returns the place of a key in the table. A shard's ring hashes share their high bits, and pages need uniform ones.
@@ -125,13 +130,28 @@ impl Assignments {
     /// Returns the member that `key` belongs to.
     pub(crate) fn find(&self, key: Key) -> Option<(Fingerprint, &Member)> {
         let secret = self.secret?;
-        let is_key =
-            |member: &Member| secret.hash(key.policy, member.assignment.key.as_bytes()) == key.fingerprint.table;
-        self.with_ring(key.fingerprint.ring).find(|(_, member)| is_key(member))
+        let Fingerprint { table, ring } = key.fingerprint;
+        let hash = |member: &Member| secret.hash(key.policy, member.assignment.key.as_bytes());
+        let mut members = self.with_ring(ring);
+        if let Some(found) = members.by_ref().take(UNINDEXED_MEMBERS).find(|(_, member)| hash(member) == table) {
+            return Some(found);
+        }
+        let mut others = members.peekable();
+        others.peek()?;
+        match self.tag_indexes.find(key, || others.by_ref().map(|(id, member)| (hash(member), id.table)).collect()) {
+            Ok(table) => {
+                let id = Fingerprint { table: table?, ring };
+                Some((id, self.get(id).expect("an index has only members")))
+            }
+            Err(Full) => others.find(|(_, member)| hash(member) == table),
+        }
     }
 
     pub(crate) fn put(&mut self, id: Fingerprint, mut member: Member) {
-        self.remove(id);
+        let was_member = self.take(id);
+        if was_member == member.is_absent() {
+            self.tag_indexes.forget(id.ring);
+        }
         if member.is_absent() {
             return;
         }
@@ -145,13 +165,21 @@ impl Assignments {
     }
 
     pub(crate) fn remove(&mut self, id: Fingerprint) {
-        let Some(member) = self.entries.remove(place(id)).and_then(|entry| entry.member) else { return };
+        if self.take(id) {
+            self.tag_indexes.forget(id.ring);
+        }
+    }
+
+    /// Removes a member, except from the index of its tag. Returns whether there was one.
+    fn take(&mut self, id: Fingerprint) -> bool {
+        let Some(member) = self.entries.remove(place(id)).and_then(|entry| entry.member) else { return false };
         self.bytes -= member.bytes();
         self.sum.remove(member.hash(id));
         uncount(&mut self.sizes, &member.assignment);
         if let Some(next) = member.scheduled() {
             uncount(&mut self.scheduled, &next.target);
         }
+        true
     }
 
     /// Checks the totals against the entries.

@@ -44,6 +44,8 @@ pub(crate) struct InstalledPolicies {
     highest: PolicyId,
     /// The shard's version.
     version: ShardVersion,
+    /// The indexes of the policies that were [planned](Self::is_planned) at some time since the last install.
+    planned: sync::OnceLock<sync::Arc<[usize]>>,
 }
 
 impl InstalledPolicies {
@@ -53,6 +55,7 @@ impl InstalledPolicies {
             histories: Vec::new(),
             highest: PolicyId(0),
             version: ShardVersion::FIRST,
+            planned: sync::OnceLock::new(),
         }
     }
 
@@ -65,7 +68,7 @@ impl InstalledPolicies {
                 .iter()
                 .all(|history| history.past.len() < MAX_GENERATIONS && history.past.len() as u64 <= history.generation)
             && histories.iter().flat_map(|history| &history.past).all(PastGeneration::is_valid);
-        fits.then_some(InstalledPolicies { policies, histories, highest, version: ShardVersion::FIRST })
+        fits.then_some(InstalledPolicies { policies, histories, highest, ..InstalledPolicies::new() })
     }
 
     pub(super) fn set_version(&mut self, version: ShardVersion) {
@@ -135,6 +138,15 @@ impl InstalledPolicies {
     /// Returns whether an assignment can affect the state of a key of the policy.
     pub(crate) fn is_planned(&self, at: usize) -> bool {
         self.histories[at].is_planned(self.policy(at))
+    }
+
+    /// Returns the indexes of the policies that are [planned](Self::is_planned), in ascending order.
+    pub(crate) fn planned(&self) -> Vec<usize> {
+        let all = || (0..self.histories.len()).filter(|at| self.is_planned(*at));
+        let mut planned = self.planned.get_or_init(|| all().collect()).to_vec();
+        planned.retain(|at| self.is_planned(*at));
+        debug_assert!(planned.iter().copied().eq(all()), "only an install gives a policy plans");
+        planned
     }
 
     #[inline]
@@ -373,6 +385,7 @@ impl InstalledPolicies {
         self.histories = histories;
         self.highest = self.highest.max(set.iter().last().map_or(PolicyId(0), |policy| policy.id));
         self.policies = set;
+        self.planned.take();
         affects_keys
     }
 

@@ -34,6 +34,7 @@ mod installed;
 mod key_commands;
 pub(crate) mod keys;
 pub(crate) mod listing;
+pub(crate) mod long_step;
 pub(crate) mod lookahead;
 mod member;
 mod options;
@@ -47,6 +48,7 @@ mod scoped_removals;
 mod session;
 pub(crate) mod snapshot;
 mod split;
+mod tag_index;
 #[cfg(test)]
 mod tests;
 mod undo;

@@ -179,9 +179,5 @@ fn annotated_size_and_digest(annotated: &StateWithMetadata) -> (u64, u64) {
 
 fn held_digest(bucket: &HeldBucket) -> u128 {
     let hash = Hash::of(Part::Holds).word(bucket.full_at as u64).word((bucket.full_at >> 64) as u64);
-    let holds = bucket.holds.iter().fold(hash, |hash, hold| {
-        let hash = hash.word(hold.id.index.0).word(hold.id.place.into());
-        hash.word(hold.cost.get()).word(hold.expires.0 as u64)
-    });
-    holds.end()
+    bucket.holds.hash(hash).end()
 }

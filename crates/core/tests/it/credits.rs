@@ -238,9 +238,10 @@ fn snapshot_restores_while_a_due_change_to_a_longer_window_is_not_stored() {
         charge(&mut fixture, key, 40);
         fixture.operate(sync_command(key, sync.clone()).into());
     }
-    // One microsecond lets the sweep store only one of the changes before the fixture restores its shard.
+    // One microsecond lets the sweep store only one of the changes before the fixture restores its shard. A lone tick
+    // would store them all.
     fixture.now += 1;
-    fixture.operate(ShardCommand::Tick);
+    fixture.operate(ShardCommand::OpenSession);
     assert_eq!(fixture.shard.plan_sizes().map(|(_, keys)| keys).sum::<u64>(), 1);
     for key in 0..3 {
         let rows = usage(&fixture, key);

@@ -19,6 +19,7 @@ mod forfeit_bounds;
 mod idempotency;
 mod kept_usage;
 mod key_forfeits;
+mod long_steps;
 mod model;
 mod operations;
 mod option_files;

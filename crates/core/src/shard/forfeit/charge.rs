@@ -1,7 +1,6 @@
 //! Applies a forfeit to the policies of the open escrow.
 
 use super::default_state::DefaultState;
-use super::plan_history::MAX_EVENTS;
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
 use crate::policy::{Mode, Portion};
@@ -43,7 +42,7 @@ impl Shard {
     pub(in crate::shard) fn trim_plan_histories(&mut self) {
         for at in 0..self.policy_defs().as_slice().len() {
             let history = &self.keys.installed.histories()[at];
-            if history.plans.events.len() < MAX_EVENTS || history.plans.recovered_at <= self.stamp() {
+            if !history.plans.is_full(self.stamp()) {
                 continue;
             }
             let policy = history.id;

@@ -53,6 +53,11 @@ impl PlanHistory {
         self.void_before.is_empty() && self.planned_since.is_none() && self.events.is_empty()
     }
 
+    /// Returns whether there is no space for an event at `t`.
+    pub(in crate::shard) fn is_full(&self, t: Stamp) -> bool {
+        self.events.len() >= MAX_EVENTS && t < self.recovered_at
+    }
+
     /// Returns the state at `t` of a key with `assignment` that is not in the table, or `None` if it is the policy's
     /// default.
     pub(in crate::shard) fn default_for(&self, policy: &PolicyDef, assignment: &Assignment, t: Stamp) -> Option<State> {

@@ -21,7 +21,7 @@ use crate::units::Stamp;
 type Schedule = SmallVec<[(Stamp, u64); 1]>;
 
 /// The noted expiries of a shard's token buckets.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Expiries {
     by_key: HashMap<Key, Schedule, FixedState>,
     /// The total length of the schedules.

@@ -35,7 +35,7 @@ use crate::units::Stamp;
 use crate::version::ShardVersion;
 
 /// The key table, with the time, policies and plans that give its states their meaning.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Keys {
     table: Table,
     resets: Resets,

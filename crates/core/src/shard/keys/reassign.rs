@@ -97,15 +97,12 @@ impl Keys {
     fn load_planned(&mut self, id: Fingerprint, text: &str, t: Stamp) -> Vec<(ResolvedLimit, Loaded)> {
         let secret = self.assignments.secret.expect("a shard with members has their secret");
         let mut states = Vec::new();
-        for at in 0..self.installed.policies().as_slice().len() {
-            if self.installed.is_planned(at) {
-                let policy = self.installed.policy(at).id;
-                let key =
-                    Key { fingerprint: Fingerprint { table: secret.hash(policy, text.as_bytes()), ..id }, policy };
-                let assigned = Some(Assigned { table: id.table, is_due: false });
-                let resolved = ResolvedLimit { assigned, ..ResolvedLimit::new(at, key, Cost::ZERO) };
-                states.push((resolved, self.take(&resolved, t)));
-            }
+        for at in self.installed.planned() {
+            let policy = self.installed.policy(at).id;
+            let key = Key { fingerprint: Fingerprint { table: secret.hash(policy, text.as_bytes()), ..id }, policy };
+            let assigned = Some(Assigned { table: id.table, is_due: false });
+            let resolved = ResolvedLimit { assigned, ..ResolvedLimit::new(at, key, Cost::ZERO) };
+            states.push((resolved, self.take(&resolved, t)));
         }
         states
     }

@@ -138,7 +138,7 @@ fn threshold(space: u64) -> u64 {
 }
 
 /// The latest refusal of each owner and budget.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(in crate::shard) struct Refusals(pub(in crate::shard) BTreeMap<(Budget, Owner), Stamp>);
 
 impl Keys {

@@ -146,6 +146,11 @@ impl Keys {
             }
             state = state.tidy(&self.base(resolved), self.installed.policy(resolved.policy_index), self.stamp);
         }
+        if let State::HeldBucket(bucket) = state.usage_mut()
+            && self.version >= ShardVersion::BOUNDED_STEPS
+        {
+            bucket.holds.upgrade();
+        }
         self.note_expiries(resolved, &state);
         let old_generation = origin.map(|origin| origin.generation);
         let drops_equal = origin.is_none() || !self.has_shares();

@@ -3,7 +3,7 @@
 //! [split](crate::shard::split) has given to another shard.
 //!
 //! The sweep cycles through the table in key order. It visits a few keys per applied command and more as logical time
-//! passes (one round per [`ROUND_DURATION`], as long as entries arrive), so no single entry is delayed much. It pauses
+//! passes (one round per [`ROUND_DURATION`], as long as entries arrive), up to a bound on the work of one entry. It pauses
 //! while nothing can be due: each round computes the earliest recovery time, and later changes can only move that time
 //! earlier. The cursor and the due time are replicated state, so a replica restored from a snapshot sweeps exactly like
 //! one that replayed the log.
@@ -30,8 +30,8 @@ const SPLIT_ROUND_DURATION: Micros = Micros(5_000_000);
 const SPLIT_VISIT_INTERVAL: Micros = Micros(4);
 /// The further time that a member, or a state outside its slot, adds to that round.
 const SPLIT_SLOW_VISIT_INTERVAL: Micros = Micros(16);
-/// The most time that earns visits for one entry in that round. An idle shard ticks at this interval.
-const SPLIT_MAX_STEP: Micros = Micros(100_000);
+/// The most time that earns visits for one entry in that round: 100 ms, at which an idle shard ticks.
+const SPLIT_MAX_STEP: Micros = Micros(STEP_WORK as i64 * SPLIT_VISIT_INTERVAL.0);
 /// The number of keys visited per applied command.
 const KEYS_PER_COMMAND: u64 = 2;
 /// The minimum number of keys visited at once, which amortizes the seek to the cursor.
@@ -44,6 +44,19 @@ const MAX_STEP_MEMBERS: u64 = 1024;
 const STORE_INTERVAL: Micros = Micros(500);
 /// The maximum number of due changes stored for one log entry.
 const MAX_STEP_STORES: u64 = 128;
+/// The least number that a lone tick stores. It is lower, because all shards of a node may get such ticks without a pause.
+const TICK_STORES: u64 = 50;
+
+/// The work that one entry spends on all rounds together, besides what its commands earn. It bounds them from version 7 on.
+/// The unit is the visit of a key whose state fits its slot, and all of it takes about 5 ms.
+const STEP_WORK: u64 = 25_000;
+/// The work of visiting a member, a reset record or any other key.
+const SLOW_VISIT_WORK: u64 = 8;
+/// The work of storing a due change.
+const STORE_WORK: u64 = 128;
+/// The number of keys that are visited before the work is checked against its bound.
+const VISITS_PER_CHECK: u64 = 256;
+const _: () = assert!(MAX_STEP_MEMBERS * SLOW_VISIT_WORK + MAX_STEP_STORES * STORE_WORK < STEP_WORK);
 
 /// Whether a step of the sweep stores or skips a scheduled change that is due.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -142,11 +155,26 @@ impl Sweep {
 impl Keys {
     /// Does the sweep work earned by an entry with `commands` commands that advanced the shard's time from `before`.
     pub(in crate::shard) fn sweep(&mut self, commands: u64, before: Stamp) {
+        self.sweep_with(commands, before, false);
+    }
+
+    /// Like [`sweep`](Self::sweep), for an entry that holds only a tick. No caller waits for it, so it stores many due
+    /// changes. A leader sends such entries ahead of a change that needs all of them stored.
+    pub(in crate::shard) fn sweep_at_tick(&mut self, before: Stamp) {
+        self.sweep_with(1, before, self.version >= ShardVersion::BOUNDED_STEPS);
+    }
+
+    #[inline]
+    fn sweep_with(&mut self, commands: u64, before: Stamp, hurries: bool) {
+        let mut work = 0;
         if self.sweep.members.due <= self.stamp {
             let elapsed = self.elapsed(before);
             let visits = KEYS_PER_COMMAND * commands + self.assignments.len() * elapsed / ROUND_DURATION.0 as u64;
             let stores = elapsed / STORE_INTERVAL.0 as u64;
-            self.sweep_members(visits.clamp(MIN_STEP_KEYS, MAX_STEP_MEMBERS), stores.clamp(1, MAX_STEP_STORES));
+            let (least_visits, least_stores) =
+                if hurries { (MAX_STEP_MEMBERS, TICK_STORES) } else { (MIN_STEP_KEYS, 1) };
+            let visits = visits.clamp(least_visits, MAX_STEP_MEMBERS);
+            work = self.sweep_members(visits, stores.clamp(least_stores, MAX_STEP_STORES));
         }
         if self.stamp < self.sweep.keys.due.min(self.sweep.resets.due) {
             return;
@@ -164,7 +192,32 @@ impl Keys {
         self.sweep.credit = self.sweep.credit.saturating_add(earned);
         if self.sweep.credit >= MIN_STEP_KEYS {
             let credit = std::mem::take(&mut self.sweep.credit).min(MAX_STEP_KEYS);
-            self.sweep_step(credit, DueChanges::Skip);
+            // The pace after a split keeps within the same bound.
+            if self.version >= ShardVersion::BOUNDED_STEPS && !follows_split && self.assignments.sweep_cursor.is_none()
+            {
+                self.sweep_within(credit, STEP_WORK + KEYS_PER_COMMAND * SLOW_VISIT_WORK * commands - work);
+            } else {
+                self.sweep_step(credit, DueChanges::Skip);
+            }
+        }
+    }
+
+    /// Like [`sweep_step`](Self::sweep_step), but stops once it has done `most_work`.
+    fn sweep_within(&mut self, mut visits: u64, most_work: u64) {
+        let mut work = 0;
+        let (mut has_keys, mut has_resets) = (true, true);
+        while visits > 0 && work < most_work && (has_keys || has_resets) {
+            let count = visits.min(VISITS_PER_CHECK);
+            visits -= count;
+            if has_keys {
+                work += self.sweep_keys(count.min(self.table.len() + 1), DueChanges::Skip);
+                has_keys = self.sweep.keys.cursor != Key::default();
+            }
+            if has_resets {
+                work += SLOW_VISIT_WORK * count.min(self.resets.len());
+                self.sweep_resets(count.min(self.resets.len() + 1));
+                has_resets = self.sweep.resets.cursor != Key::default();
+            }
         }
     }
 
@@ -191,9 +244,9 @@ impl Keys {
         }
     }
 
-    /// Visits up to `visits` members, and stops early once it has stored `stores` due changes.
+    /// Visits up to `visits` members, and stops early once it has stored `stores` due changes. Returns a bound on its work.
     #[inline(never)]
-    fn sweep_members(&mut self, visits: u64, stores: u64) {
+    fn sweep_members(&mut self, visits: u64, stores: u64) -> u64 {
         let mut members = self.assignments.from(self.sweep.members.cursor);
         let mut due_ids = Vec::new();
         for (id, member) in members.by_ref().take(visits as usize).filter(|(id, _)| self.owned.contains(id.ring)) {
@@ -208,11 +261,13 @@ impl Keys {
         }
         let next = members.next().map(|(id, _)| place(id));
         drop(members);
+        let work = SLOW_VISIT_WORK * visits.min(self.assignments.len()) + STORE_WORK * due_ids.len() as u64;
         due_ids.into_iter().for_each(|id| self.advance_member(id));
         match next {
             Some(cursor) => self.sweep.members.cursor = cursor,
             None => self.sweep.members.wrap(),
         }
+        work
     }
 
     /// Sweeps up to `count` keys, reset records and foreign assignments each.
@@ -236,7 +291,8 @@ impl Keys {
         self.sweep_keys(self.table.len() + 1, DueChanges::Store);
     }
 
-    fn sweep_keys(&mut self, count: u64, changes: DueChanges) {
+    /// Visits up to `count` keys, and returns the work done.
+    fn sweep_keys(&mut self, count: u64, changes: DueChanges) -> u64 {
         if self.sweep.has_foreign_keys && self.sweep.keys.cursor == Key::default() {
             self.table.start_halving();
         }
@@ -277,6 +333,7 @@ impl Keys {
         for (at, keys) in dropped {
             self.installed.uncount_current_keys(at, keys);
         }
+        let work = seen as u64 + SLOW_VISIT_WORK * slow_path_keys.len() as u64;
         for key in slow_path_keys {
             match self.table.get(key).and_then(|entry| self.due_of(key, &entry)) {
                 Some(due) if due > now || (changes == DueChanges::Skip && self.has_due_change(key)) => {
@@ -294,6 +351,7 @@ impl Keys {
         } else {
             self.sweep.keys.cursor = last.next();
         }
+        work
     }
 
     fn has_due_change(&self, key: Key) -> bool {

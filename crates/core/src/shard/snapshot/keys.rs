@@ -7,7 +7,7 @@
 //! | [`PLANNED_KEYS`] | 4 | keys of policies with plans, usage records, anchors and first-use windows |
 //! | [`FINAL_KEYS`] | 5 | keys with a forfeited fraction of their own, or with totals that follow their charges |
 //! | [`CREDITED_KEYS`] | 6 | keys with credits, or with more than three final totals |
-//! | [`ORDERED_KEYS`] | 7 | keys whose credits have changed at version 7 |
+//! | [`ORDERED_KEYS`] | 7 | keys whose credits, or whose many reservations, have changed at version 7 |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
