@@ -1,5 +1,6 @@
 //! Capped exponential backoff with full jitter, so that clients that fail together do not retry together.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
@@ -29,6 +30,11 @@ impl Jitter {
     pub(crate) fn sync_backoff(&mut self, failures: u32) -> Duration {
         let most = (caps::SYNC_BACKOFF_MIN * (1 << failures.min(16))).min(caps::SYNC_BACKOFF_MAX);
         Duration::from_micros(self.0.random_range(caps::SYNC_BACKOFF_MIN.as_micros() as u64..=most.as_micros() as u64))
+    }
+
+    /// Returns a random time in `range`.
+    pub(crate) fn within(&mut self, range: Range<Duration>) -> Duration {
+        self.0.random_range(range)
     }
 
     /// Returns a random integer below `n`, which must not be 0.

@@ -3,6 +3,7 @@
 //! Limits that the cluster imposes (key size, cost, limits per check, commands per frame) are in
 //! [`quorate_core::caps`]. The client enforces them before sending.
 
+use std::ops::Range;
 use std::time::Duration;
 
 pub(crate) use quorate_core::caps::{
@@ -228,9 +229,16 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const BACKOFF_FIRST: Duration = Duration::from_millis(5);
 /// Upper bound on any backoff.
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_millis(250);
-/// The client switches to another node for the topology and the policies if a frame gets no response for this long, or
-/// if a response shows that newer ones exist and they do not arrive within this time.
+/// A response or a connection that takes this long has stalled.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_millis(300);
+/// The client switches to another node for the topology if a call gets no response for a time in this range, or if a
+/// response shows that a newer one exists and it does not arrive. A shorter pause causes no election, and a fleet that
+/// dialed at once would delay the node that is catching up.
+pub(crate) const SWITCH_TIMEOUT: Range<Duration> = Duration::from_millis(550)..Duration::from_millis(750);
+/// Added to that time if the client watches another replica of the shard, which will announce a new leader.
+pub(crate) const SWITCH_GRACE: Duration = Duration::from_millis(200);
+/// The time after which the client connects to the replicas of its shards that it has no stream to.
+pub(crate) const STANDBY_DELAY: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(6);
 /// The client switches to another node for the policies if a requested policy stays unknown for this long. The timeout
 /// doubles, up to 16 times this value, while switching does not help.
 pub(crate) const MISSING_POLICY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -345,6 +353,8 @@ const _: () = assert!(LIMITS_PER_CHECK * KEY_BYTES <= FRAME_BYTES && FRAME_BYTES
 const _: () =
     assert!(DENIAL_CACHE_SLOTS.is_power_of_two() && DENIAL_CACHE_TTL.as_micros() <= DENIAL_CACHE_TTL_MAX.as_micros());
 const _: () = assert!(ACQUIRE_TIMEOUT.as_micros() <= DEADLINE_MAX.as_micros());
+// With a short deadline, only a probe waits for long enough.
+const _: () = assert!(SWITCH_TIMEOUT.end.as_micros() + SWITCH_GRACE.as_micros() < INTERNAL_FRAME_TIMEOUT.as_micros());
 const _: () = assert!(STALL_TIMEOUT.as_micros() < SILENT_STREAM_TIMEOUT.as_micros());
 const _: () = assert!(
     BACKOFF_FIRST.as_micros() < DEFAULT_DEADLINE.as_micros() && BACKOFF_FIRST.as_micros() < BACKOFF_MAX.as_micros()

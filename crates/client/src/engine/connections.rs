@@ -1,4 +1,4 @@
-//! The frame streams to the nodes: at most one per node, opened on demand.
+//! The frame streams to the nodes: at most one per node, opened on demand or as a [standby](super::standby).
 //!
 //! Invariants:
 //! - A frame is only passed to an open stream, so a frame that [`Connections::send`] did not accept was never seen by a

@@ -104,7 +104,7 @@ impl Engine {
     fn on_response(&mut self, node: NodeId, generation: Generation, answer: &v1::FrameAnswer) {
         self.connections.on_response(node, generation);
         self.cluster_change.clear();
-        self.stale_topology.on_response(answer);
+        self.stale_topology.on_response(answer, self.switch_timeout);
         self.decided = self.decided.saturating_add(decisions(answer));
         let shard = ShardId(answer.shard);
         self.dirty.push(shard);

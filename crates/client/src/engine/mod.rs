@@ -13,6 +13,7 @@ mod endpoint_errors;
 mod event_loop;
 mod sender;
 mod stale_topology;
+mod standby;
 mod topology_watch;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,6 +68,8 @@ pub(crate) struct EngineHandle {
     /// Jitter for the callers' retries.
     pub(crate) jitter: Mutex<Jitter>,
     pub(crate) slow_call_threshold: SlowCallThreshold,
+    /// This client's time within [`caps::SWITCH_TIMEOUT`].
+    pub(crate) switch_timeout: Duration,
     events: mpsc::Sender<Event>,
     /// Sending on this channel, or dropping it, shuts the engine down.
     pub(crate) close: mpsc::Sender<oneshot::Sender<()>>,
@@ -133,6 +136,11 @@ pub(crate) struct Engine {
     close: mpsc::Receiver<oneshot::Sender<()>>,
     closing: Option<Closing>,
     stale_topology: StaleTopologyDetector,
+    switch_timeout: Duration,
+    /// The node that has sent the latest topology, if its address is known.
+    watched: Option<NodeId>,
+    /// The time at which to open the missing [standby streams](standby).
+    standby_at: Option<Instant>,
     jitter: Jitter,
     time: Arc<ClusterTime>,
     slow_call_threshold: SlowCallThreshold,
@@ -179,6 +187,7 @@ pub(crate) fn start(
     };
     let retry_jitter = Mutex::new(Jitter::seeded(jitter.seed()));
     let slow_call_threshold = SlowCallThreshold::new(default_deadline);
+    let switch_timeout = jitter.within(caps::SWITCH_TIMEOUT);
     let engine = Engine {
         routes: routes.clone(),
         policy_version: policy_version.clone(),
@@ -206,6 +215,9 @@ pub(crate) fn start(
         close: closes,
         closing: None,
         stale_topology: StaleTopologyDetector::default(),
+        switch_timeout,
+        watched: None,
+        standby_at: None,
         jitter,
         time: time.clone(),
         slow_call_threshold: slow_call_threshold.clone(),
@@ -222,6 +234,7 @@ pub(crate) fn start(
         time,
         jitter: retry_jitter,
         slow_call_threshold,
+        switch_timeout,
         events: event,
         close,
     }
@@ -256,6 +269,7 @@ impl Engine {
     fn on_report(&mut self, report: TopologyReport) {
         self.all_dirty = true;
         let TopologyReport { address, update } = report;
+        self.watched = update.nodes.iter().find(|node| node.address == address).map(|node| NodeId(node.id));
         let known = self.routes.load_full();
         let is_replaced = match &known {
             Some(known) if known.topology.cluster_id != update.cluster_id => {
@@ -402,6 +416,7 @@ impl Engine {
         if self.share_outages(now) {
             self.for_each_sender_at(now, |sender, ctx| sender.flush(ctx));
         }
+        self.open_standby_streams(now);
         self.next_timer = self.next_wakeup();
     }
 
@@ -422,7 +437,12 @@ impl Engine {
         let closing = self.closing.as_ref().map(|closing| closing.until);
         let senders = self.senders.values().filter_map(ShardSender::next_wakeup);
         let connections = self.connections.next_silence().into_iter().chain(self.connections.next_redial());
-        senders.chain(connections).chain(self.stale_topology.next_deadline()).chain(closing).min()
+        senders
+            .chain(connections)
+            .chain(self.stale_topology.next_deadline())
+            .chain(self.standby_at)
+            .chain(closing)
+            .min()
     }
 
     fn start_closing(&mut self, closed: Option<oneshot::Sender<()>>) {
@@ -460,6 +480,8 @@ impl Engine {
                 epoch: self.epoch,
                 escrow_policies: &self.escrow_policies,
                 slow_call_threshold: self.slow_call_threshold.get(),
+                switch_timeout: self.switch_timeout,
+                watched: self.watched,
                 connections,
                 jitter,
                 time,

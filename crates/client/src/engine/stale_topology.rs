@@ -38,11 +38,11 @@ impl StaleTopologyDetector {
     }
 
     /// Starts the timer if `answer` shows that the responding node has a newer topology or policy set.
-    pub(super) fn on_response(&mut self, answer: &v1::FrameAnswer) {
+    pub(super) fn on_response(&mut self, answer: &v1::FrameAnswer, timeout: Duration) {
         let (epoch, policies) = self.known;
         let error_epoch = answer.error.as_ref().map_or(0, |error| error.epoch);
         if answer.policy_version > policies.0 || error_epoch > epoch.0 {
-            self.mark_stale_after(caps::STALL_TIMEOUT);
+            self.mark_stale_after(timeout);
         }
     }
 

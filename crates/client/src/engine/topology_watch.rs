@@ -186,11 +186,12 @@ impl TopologyWatch {
     /// [`caps::DIAL_TIMEOUT`] is recorded as unresponsive, while the attempt goes on.
     fn attempt(&self, address: String) -> impl Future<Output = Result<Opened, WireError>> + use<> {
         let routes = self.routes.load_full().filter(|routes| routes.topology.live_clients > 0);
-        let request = routes.map(|routes| v1::WatchTopologyRequest {
-            counted_by: routes.topology.cluster_id.clone().into(),
-            policy_version: routes.policies.set.version().0,
-        });
-        let watch = self.wire.watch(&address, request.unwrap_or_default());
+        let mut request = v1::WatchTopologyRequest { accepts_differences: true, ..Default::default() };
+        if let Some(routes) = routes {
+            request.counted_by = routes.topology.cluster_id.clone().into();
+            request.policy_version = routes.policies.set.version().0;
+        }
+        let watch = self.wire.watch(&address, request);
         let (wire, endpoint_errors, dial_timeout) =
             (self.wire.clone(), self.endpoint_errors.clone(), self.dial_timeout);
         async move {

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_core::{Epoch, HashRange, NodeId, Ring, RingError, RingSecret, ShardId, Term};
+use quorate_core::{Epoch, HashRange, NodeId, PolicyDefs, Ring, RingError, RingSecret, ShardId, Term};
 use quorate_proto::capabilities::Capabilities;
 use quorate_proto::{convert, v1};
 
@@ -27,6 +27,8 @@ pub(crate) enum TopologyError {
     OtherCluster { other: String, known: String },
     #[error("the topology contains an invalid policy: {0}")]
     Policy(#[from] convert::Malformed),
+    #[error("the changes of the policies do not fit this client's version {0}")]
+    Difference(u64),
     #[error("the first topology has no policy set")]
     NoPolicies,
     #[error("the topology's shards do not cover the ring exactly: {0}")]
@@ -75,7 +77,7 @@ impl Routes {
         mut queue: impl FnMut(ShardId) -> Arc<Queue>,
     ) -> Result<Arc<Routes>, TopologyError> {
         let secret: [u8; 16] = update.ring_secret.as_ref().try_into().map_err(|_| TopologyError::RingSecret)?;
-        let policies = update.policies.take();
+        let (policies, difference) = (update.policies.take(), update.policy_difference.take());
         let mut topology = to_topology(update)?;
         if let Some(before) = before {
             if before.topology.cluster_id != topology.cluster_id {
@@ -91,7 +93,10 @@ impl Routes {
                 let set = convert::defs_from_wire(&with_placeholders(newer))?;
                 Arc::new(Policies::new(ClusterTag::of(&topology.cluster_id), set))
             }
-            (None, Some(known)) => known.clone(),
+            (None, Some(known)) => match difference {
+                Some(difference) => amended(known, difference)?,
+                None => known.clone(),
+            },
             (None, None) => return Err(TopologyError::NoPolicies),
         };
         let ranges = topology.shards.iter().map(|s| (HashRange { start: s.first, end_inclusive: s.last }, s.id));
@@ -104,6 +109,21 @@ impl Routes {
         queues.sort_by_key(|(id, _)| *id);
         Ok(Arc::new(Routes { topology: Arc::new(topology), policies, ring, secret: RingSecret(secret), queues }))
     }
+}
+
+/// Returns the policies that follow from `known` and a `difference`.
+fn amended(known: &Arc<Policies>, difference: v1::PolicyDifference) -> Result<Arc<Policies>, TopologyError> {
+    let v1::PolicyDifference { after, changed, removed, count } = difference;
+    let version = known.set.version().0;
+    let Some(changed) = changed.filter(|changed| changed.version > version) else { return Ok(known.clone()) };
+    let changed = convert::defs_from_wire(&with_placeholders(changed))?;
+    let removed = BTreeSet::from_iter(removed);
+    let kept = known.set.iter().filter(|policy| !removed.contains(&policy.id.0) && changed.get(policy.id).is_none());
+    let set = PolicyDefs::new(changed.version(), kept.chain(&changed).cloned());
+    if after != version || set.as_slice().len() != count as usize || count as usize > quorate_core::caps::POLICIES {
+        return Err(TopologyError::Difference(version));
+    }
+    Ok(Arc::new(Policies::new(known.cluster, set)))
 }
 
 /// Replaces each policy that this client cannot read with a placeholder policy, so that the others stay usable.
@@ -175,7 +195,7 @@ fn merge(before: &Topology, report: Topology) -> Topology {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{AlgorithmDef, Micros, OnUnavailable, PolicyDef, PolicyDefs, PolicyId, PolicyVersion};
+    use quorate_core::{AlgorithmDef, Micros, OnUnavailable, PolicyDef, PolicyId, PolicyVersion};
     use tokio::sync::mpsc;
 
     use super::*;
@@ -245,6 +265,24 @@ mod tests {
             let newer = routes.policies.named("newer").unwrap();
             assert_eq!((newer.id, newer.on_unavailable), (PolicyId(2), OnUnavailable::FailClosed));
         }
+    }
+
+    #[test]
+    fn difference_applies_only_to_the_set_that_it_was_made_for() {
+        let set = |version, limits: &[(u32, u64)]| {
+            let window = |limit| AlgorithmDef::FixedWindow { limit, window: Micros(1_000_000) };
+            let policy = |&(id, limit)| PolicyDef::new(format!("p{id}"), window(limit)).with_id(PolicyId(id));
+            PolicyDefs::new(PolicyVersion(version), limits.iter().map(policy))
+        };
+        let known = reported(None, Some(set(5, &[(1, 1), (2, 1), (3, 1)]))).unwrap();
+        let result = |after, version, count| {
+            let changed = Some(convert::defs_to_wire(&set(version, &[(3, 2), (4, 1)])));
+            let policies = amended(&known.policies, v1::PolicyDifference { after, changed, removed: vec![2], count });
+            policies.ok().map(|policies| policies.set.clone())
+        };
+        assert_eq!(result(5, 7, 3), Some(set(7, &[(1, 1), (3, 2), (4, 1)])));
+        assert_eq!(result(4, 5, 3), Some(known.policies.set.clone()), "a node that is behind changes nothing");
+        assert_eq!((result(4, 7, 3), result(5, 7, 4)), (None, None));
     }
 
     #[test]

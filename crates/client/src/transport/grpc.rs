@@ -20,12 +20,16 @@ use tonic::{Code, Request, Status};
 use super::connection::Connection;
 use super::credentials::{Credentials, Version};
 use super::dial::Dialed;
+use super::framing_support::FramingSupport;
+use super::handover::Upgrade;
 use super::wire::{ChannelStream, FrameStream, Incoming, Refusal, ReportError, Wire, WireError};
 use super::{handover, resolve, rpc, wall};
 use crate::caps;
 
 /// The interval and the timeout of keepalive pings, which detect a dead peer.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// The same for a framed connection that has carried no frame. The node's own pings, every 5 s, then suffice.
+const STANDBY_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The error of an address whose name lookup outlasted the caller's timeout.
 pub(crate) const STILL_RESOLVING: &str = "the name lookup has not finished";
 /// Maximum size of a received message: enough for a topology with 4,096 shards and 4,096 policies.
@@ -39,6 +43,7 @@ pub(crate) struct Grpc {
     /// Whether frames stay on gRPC even if a node offers the framing.
     pub(crate) grpc_only: bool,
     pub(crate) credentials: Credentials,
+    pub(crate) framing: FramingSupport,
 }
 
 impl Grpc {
@@ -51,6 +56,15 @@ impl Grpc {
         Ok(request)
     }
 
+    /// Like [`request`](Self::request), for a node of `cluster` only.
+    fn request_to<T>(&self, cluster: &[u8], message: T) -> Result<Request<T>, WireError> {
+        let mut request = self.request(message)?;
+        if let Some(cluster) = cluster_header(cluster) {
+            request.metadata_mut().insert(CLUSTER, cluster);
+        }
+        Ok(request)
+    }
+
     /// Calls `Checks/Frames` on a node of `cluster`. Returns the responses and, if the node offers the framing, the
     /// call's metadata.
     async fn call_frames(
@@ -59,10 +73,7 @@ impl Grpc {
         cluster: &[u8],
         frames: mpsc::Receiver<v1::Frame>,
     ) -> Result<(Incoming<v1::FrameAnswer>, Option<MetadataMap>), WireError> {
-        let mut request = self.request(ReceiverStream::new(frames))?;
-        if let Some(cluster) = cluster_header(cluster) {
-            request.metadata_mut().insert(CLUSTER, cluster);
-        }
+        let request = self.request_to(cluster, ReceiverStream::new(frames))?;
         let (metadata, dialed) = (request.metadata().clone(), dial(address, &self.credentials).await?);
         let mut client = ChecksClient::new(dialed.channel.clone()).max_decoding_message_size(MESSAGE_BYTES);
         let response = client.frames(request).await.map_err(|e| call_error(dialed, &e))?;
@@ -74,11 +85,19 @@ impl Grpc {
     /// Opens a frame stream with the latest credentials, and returns it with their version.
     async fn open_once(&self, address: &str, cluster: &[u8]) -> Result<(Box<dyn FrameStream>, Version), WireError> {
         self.credentials.refresh().await;
-        let (version, (frames, receiver)) = (self.credentials.version(), mpsc::channel(caps::STREAM_FRAMES));
+        let version = self.credentials.version();
+        if !self.grpc_only && self.framing.take_guess(address) {
+            let (metadata, ..) = self.request_to(cluster, ())?.into_parts();
+            // If this fails, gRPC reports the reason.
+            if let Ok(framed) = self.clone().dial_framed(address.to_owned(), metadata).await {
+                return Ok((Box::new(Upgrade::Framed(framed)), version));
+            }
+        }
+        let (frames, receiver) = mpsc::channel(caps::STREAM_FRAMES);
         let (answers, offer) = self.call_frames(address, cluster, receiver).await?;
         let grpc = ChannelStream { frames, answers };
         let Some(metadata) = offer.filter(|_| !self.grpc_only) else { return Ok((Box::new(grpc), version)) };
-        let framed = dial_framed(address.to_owned(), self.credentials.clone(), metadata).boxed();
+        let framed = self.clone().dial_framed(address.to_owned(), metadata).boxed();
         Ok((Box::new(handover::upgrading(grpc, framed)), version))
     }
 
@@ -96,23 +115,20 @@ impl Grpc {
             }
         }
     }
-}
 
-/// Opens a framed connection to the node at `address`, with the `metadata` of a call of `Checks/Frames`.
-async fn dial_framed(
-    address: String,
-    credentials: Credentials,
-    metadata: MetadataMap,
-) -> Result<Framed<Connection>, WireError> {
-    let dial = async {
-        let connecting = credentials.connector()?.connect(&address);
-        let connection = connecting.await.map_err(|e| WireError::new(error_chain(&*e)))?;
-        let mut framed = Framed::new(connection, MESSAGE_BYTES, KEEPALIVE_INTERVAL);
-        framed.request(&metadata.into_headers()).await.map_err(|e| WireError::new(e.to_string()))?;
-        Ok(framed)
-    };
-    let silent = |_| WireError::new(format!("no response within {:?}", caps::DIAL_TIMEOUT_MAX));
-    timeout(caps::DIAL_TIMEOUT_MAX, dial).await.map_err(silent)?
+    /// Opens a framed connection to the node at `address`, with the `metadata` of a call of `Checks/Frames`.
+    async fn dial_framed(self, address: String, metadata: MetadataMap) -> Result<Framed<Connection>, WireError> {
+        let dial = async {
+            let connecting = self.credentials.connector()?.connect(&address);
+            let connection = connecting.await.map_err(|e| WireError::new(error_chain(&*e)))?;
+            let mut framed = Framed::new(connection, MESSAGE_BYTES, STANDBY_KEEPALIVE_INTERVAL);
+            framed.request(&metadata.into_headers()).await.map_err(|e| WireError::new(e.to_string()))?;
+            self.framing.record_success(&address);
+            Ok(framed)
+        };
+        let silent = |_| WireError::new(format!("no response within {:?}", caps::DIAL_TIMEOUT_MAX));
+        timeout(caps::DIAL_TIMEOUT_MAX, dial).await.map_err(silent)?
+    }
 }
 
 /// Returns the value of the header with which a node refuses a call that is meant for another cluster.

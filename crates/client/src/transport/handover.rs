@@ -23,6 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc::OwnedPermit;
 use tokio::time::sleep;
 
+use super::grpc::KEEPALIVE_INTERVAL;
 use super::wire::{ChannelStream, FrameStream, Incoming, WireError, closed_by_node};
 use crate::caps;
 
@@ -131,7 +132,10 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> FrameStream for Upgrade<T> {
     fn send(&mut self, frame: &v1::Frame) -> bool {
         match self {
             Upgrade::Grpc { stream, last_tag, .. } => stream.send(frame).then(|| *last_tag = Some(frame.tag)),
-            Upgrade::Framed(framed) => (framed.unsent_bytes() < caps::STREAM_BYTES).then(|| framed.send(frame)),
+            Upgrade::Framed(framed) => {
+                framed.set_keepalive_interval(KEEPALIVE_INTERVAL);
+                (framed.unsent_bytes() < caps::STREAM_BYTES).then(|| framed.send(frame))
+            }
         }
         .is_some()
     }

@@ -4,6 +4,7 @@
 mod connection;
 pub(crate) mod credentials;
 pub(crate) mod dial;
+mod framing_support;
 pub(crate) mod grpc;
 mod handover;
 pub(crate) mod pool;

@@ -436,7 +436,7 @@ async fn client_switches_cluster_only_if_all_nodes_belong_to_the_new_one() {
     let known = client.topology();
     assert_eq!(
         wire.watch_requests().pop().unwrap(),
-        v1::WatchTopologyRequest::default(),
+        v1::WatchTopologyRequest { accepts_differences: true, ..Default::default() },
         "the first request names no cluster"
     );
     assert_eq!(limit_in_outage(&fake, &client).await, (DecidedBy::Local, 100));
@@ -454,6 +454,7 @@ async fn client_switches_cluster_only_if_all_nodes_belong_to_the_new_one() {
     let knows = v1::WatchTopologyRequest {
         counted_by: known.cluster_id.clone().into(),
         policy_version: client.policy_defs().version().0,
+        accepts_differences: true,
     };
     assert_eq!(wire.watch_requests().pop().unwrap(), knows);
     assert!(check_one(&client, "a").await.unwrap());

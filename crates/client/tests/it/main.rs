@@ -19,6 +19,7 @@ mod fake_admin;
 mod fake_cluster;
 mod fallback;
 mod faults;
+mod fleet;
 mod give_ups;
 mod grpc;
 mod histories;

@@ -1,5 +1,6 @@
 //! A transport to the fake nodes, with delays and failures that a test configures.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -31,12 +32,13 @@ pub(crate) struct FaultyWire {
     faults: Mutex<Faults>,
     is_revoked: watch::Sender<bool>,
     watch_requests: Mutex<Vec<v1::WatchTopologyRequest>>,
+    dials: AtomicUsize,
 }
 
 impl FaultyWire {
     pub(crate) fn new(nodes: &Nodes, faults: Faults) -> Arc<FaultyWire> {
-        let (is_revoked, watch_requests) = Default::default();
-        Arc::new(FaultyWire { nodes: nodes.clone(), faults: Mutex::new(faults), is_revoked, watch_requests })
+        let (is_revoked, watch_requests, dials) = Default::default();
+        Arc::new(FaultyWire { nodes: nodes.clone(), faults: Mutex::new(faults), is_revoked, watch_requests, dials })
     }
 
     pub(crate) fn faults(&self) -> MutexGuard<'_, Faults> {
@@ -53,8 +55,14 @@ impl FaultyWire {
         self.watch_requests.lock().unwrap().clone()
     }
 
+    /// Returns the number of connections that the client has tried to open.
+    pub(crate) fn dials(&self) -> usize {
+        self.dials.load(Ordering::Relaxed)
+    }
+
     /// Makes `call` on the cluster behind the address `to`, and delays its result.
     fn dial<T: 'static>(&self, to: &str, call: impl FnOnce(&Nodes) -> BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+        self.dials.fetch_add(1, Ordering::Relaxed);
         let (faults, index) = (self.faults(), (1..=3).position(|node| address(node) == to).unwrap());
         let other = faults.other_cluster.as_ref().filter(|(_, addresses)| index < *addresses);
         let called = call(other.map_or(&self.nodes, |(nodes, _)| nodes));

@@ -28,6 +28,8 @@ pub const HOT_KEY_SLICE_BYTES: usize = 96 << 10;
 pub const HOT_KEY_REPORT_BYTES: usize = 256 << 10;
 /// Memory budget for the copies of long keys whose frames await their answers, in bytes.
 pub const HOT_KEY_PENDING_BYTES: usize = 16 << 20;
+/// Maximum number of changes of plans or overrides in one log entry. Each rewrites all states of its key.
+pub(crate) const CHANGES_PER_ENTRY: usize = 100;
 /// Default number of keys in a response of `Keys.Top`.
 pub const TOP_DEFAULT_KEYS: u32 = 10;
 /// Maximum number of keys in a response of `Keys.Top`.

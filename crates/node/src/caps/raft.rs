@@ -21,6 +21,8 @@ pub const PURGE_BATCH_ENTRIES: u64 = 512;
 pub const APPLY_YIELD_ENTRIES: usize = 64;
 /// A shard's replica also yields after entries of this total size, which is about a thousand commands.
 pub(crate) const APPLY_YIELD_BYTES: usize = 64 << 10;
+/// It also yields after this time.
+pub(crate) const APPLY_YIELD_INTERVAL: Duration = Duration::from_millis(1);
 /// Interval at which a node checks whether the state of a stopped replica can be freed.
 pub(crate) const STOPPED_STATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After transferring its leaderships, a stopping node waits this long and checks whether it has received new ones in

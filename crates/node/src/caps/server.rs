@@ -60,6 +60,10 @@ pub const RESERVED_CONNECTION_TIMEOUT: Duration = PEER_CONNECT_TIMEOUT;
 pub const RESERVED_REJECTION_GRACE: Duration = Duration::from_millis(10);
 /// Minimum interval between log lines about connections refused at the connection limit.
 pub const CONNECTION_LIMIT_LOG_INTERVAL: Duration = Duration::from_secs(1);
+/// Length of the queue of connections that the node has yet to accept. The kernel may lower it.
+pub(crate) const ACCEPT_BACKLOG: u32 = 4096;
+/// Number of connections that the node accepts before it lets other tasks run, so that a wave of handshakes delays no check.
+pub(crate) const ACCEPTS_PER_TURN: usize = 2;
 /// Delay after `accept` fails.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of concurrent connections to the metrics endpoint.
@@ -68,6 +72,13 @@ pub const SCRAPE_CONNECTIONS: usize = 16;
 pub const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which the rendered metrics page is cached.
 pub const SCRAPE_CACHE_TTL: Duration = Duration::from_secs(1);
+/// Interval at which a busy node samples the CPU time of its serving thread, to find the longest step.
+pub(crate) const STEP_SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
+/// A node is busy if that thread has used this much of a core over [`STEP_LOAD_INTERVAL`].
+pub(crate) const STEP_BUSY_PERCENT: u32 = 3;
+pub(crate) const STEP_LOAD_INTERVAL: Duration = Duration::from_millis(500);
+/// The metric of the longest step covers at least this time, so that no scrape misses one.
+pub(crate) const LONGEST_STEP_WINDOW: Duration = Duration::from_secs(60);
 
 const _: () = assert!(STREAM_WINDOW_BYTES <= CONNECTION_WINDOW_BYTES);
 // One address may use half of the memory budget, and the largest message must fit in that half.

@@ -25,6 +25,10 @@ pub(crate) const SCHEDULER_TURNS_PER_COMMIT: u32 = 4;
 pub const UNARY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Topology changes within this time are sent to subscribers as one update.
 pub const TOPOLOGY_DEBOUNCE: Duration = Duration::from_millis(10);
+/// The work of sending one topology update, besides its policies. The unit is the work of sending one policy.
+pub(crate) const TOPOLOGY_UPDATE_WORK: usize = 64;
+/// The work that the topology streams do before other tasks run, which takes about half a millisecond.
+pub(crate) const TOPOLOGY_WORK_PER_TURN: usize = 2_048;
 /// Interval at which a node refreshes the number of connected clients.
 pub const CLIENT_COUNT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of different sets of policy patterns by which clients are counted. The clients with any further set

@@ -1,8 +1,9 @@
-//! The metrics of the node's process: its CPU time, its memory and its dropped log lines.
+//! The metrics of the node's process: its CPU time, its memory, its longest step and its dropped log lines.
 
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::{Registry, Unit};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -36,6 +37,9 @@ impl ProcessReading {
         }
         let help = "Memory of the machine, or the limit of the process's cgroup if that was lower at its start";
         registry.register_with_unit("memory_limit", help, Unit::Bytes, gauge(self.limit_bytes));
+        let help = "Longest CPU time of the last one to two minutes in which the serving thread could take no new work";
+        let longest = ConstGauge::new(super::longest_step::recent().as_secs_f64());
+        registry.register_with_unit("longest_step", help, Unit::Seconds, longest);
         let dropped = ConstCounter::new(quorate_http::stderr::dropped_lines());
         registry.register("stderr_dropped_lines", "Log lines that standard error did not take", dropped);
     }

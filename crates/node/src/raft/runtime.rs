@@ -47,6 +47,12 @@ fn aligned(deadline: Instant) -> Instant {
     TICK.get().map_or(deadline, |tick| round_up_to_tick(deadline, Instant::now(), *tick))
 }
 
+/// Lengthens `delay` so that it ends on the common tick.
+pub(crate) fn until_tick(delay: Duration) -> Duration {
+    let now = Instant::now();
+    aligned(now + delay) - now
+}
+
 /// Rounds `at` up to the next tick. Returns `at` unchanged if it is in the past or imminent.
 fn round_up_to_tick(at: Instant, now: Instant, (origin, tick): (Instant, Duration)) -> Instant {
     if at < now + caps::TIMER_ALIGNMENT_THRESHOLD {

@@ -20,7 +20,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
-use quorate_core::{CapturedState, EntryError, Index, Shard, ShardEntry, ShardId, ShardVersion, SnapshotError, Term};
+use quorate_client::task;
+use quorate_core::{
+    CapturedState, EntryError, Index, LongStep, Shard, ShardEntry, ShardId, ShardVersion, SnapshotError, Term,
+};
 use tokio::time::Instant;
 
 use super::applied::Applied;
@@ -214,16 +217,25 @@ impl ShardMachine {
     }
 
     /// Decodes and applies one proposed entry.
-    fn apply_entry(&self, id: LogId, bytes: &[u8], want_answers: bool) -> Result<quorate_core::Applied, EntryError> {
-        let entry = ShardEntry::decode(bytes)?;
+    async fn apply_entry(&self, id: LogId, bytes: &[u8], want_answers: bool) -> io::Result<quorate_core::Applied> {
+        let invalid = |error: EntryError| {
+            io::Error::new(io::ErrorKind::InvalidData, format!("the committed batch {id} cannot be applied: {error}"))
+        };
+        let entry = ShardEntry::decode(bytes).map_err(invalid)?;
         if entry.version() > self.supported {
-            return Err(EntryError::Version(entry.version().get().into()));
+            return Err(invalid(EntryError::Version(entry.version().get().into())));
         }
         #[cfg(feature = "planted")]
         let entry = self.planted_clock(entry);
         let (term, index) = (Term(id.committed_leader_id().term), Index(id.index()));
+        if entry.steps().is_empty() {
+            let long_step = LongStep::start(&self.shard.lock(), term, index, &entry);
+            if let Some(step) = long_step {
+                return Box::pin(self.apply_long(step, index, entry, want_answers)).await?.map_err(invalid);
+            }
+        }
         let mut state = self.shard.lock();
-        let applied = state.shard.apply_log_entry(term, index, &entry, want_answers)?;
+        let applied = state.shard.apply_log_entry(term, index, &entry, want_answers).map_err(invalid)?;
         state.applied = index;
         // Add the child under the lock, so that a task that reads the narrowed range also finds the child.
         if let Some(shard) = state.shard.take_child() {
@@ -234,6 +246,27 @@ impl ShardMachine {
             drop(state);
             self.metrics.count_steps(index, entry.steps(), &applied, &in_force);
         }
+        Ok(applied)
+    }
+
+    /// Applies an entry as a job, so that the node keeps serving its other shards and answering heartbeats.
+    async fn apply_long(
+        &self,
+        mut step: LongStep,
+        index: Index,
+        entry: ShardEntry,
+        want_answers: bool,
+    ) -> io::Result<Result<quorate_core::Applied, EntryError>> {
+        let disk = self.files.disk();
+        let (applied, mut step) = disk.run(move |_| Ok((step.apply(&entry, want_answers), step))).await?;
+        if applied.is_ok() {
+            let mut state = self.shard.lock();
+            step.finish(&mut state.shard);
+            state.applied = index;
+        }
+        // The shard's callers need not wait for this, and a job that fails drops the state too.
+        let disk = disk.clone();
+        task::spawn(async move { drop(disk.discard(step).await) });
         Ok(applied)
     }
 }
@@ -261,17 +294,14 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
     {
         let mut run = 0;
         let mut run_bytes = 0;
+        let mut run_start = Instant::now();
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
             let answer = match entry.payload {
                 EntryPayload::Blank => self.skip_entry(entry.log_id),
                 EntryPayload::Normal(proposal) => {
-                    let id = entry.log_id;
                     run_bytes += proposal.0.len();
-                    Applied::Shard(self.apply_entry(id, &proposal.0, responder.is_some()).map_err(|error| {
-                        let problem = format!("the committed batch {id} cannot be applied: {error}");
-                        io::Error::new(io::ErrorKind::InvalidData, problem)
-                    })?)
+                    Applied::Shard(self.apply_entry(entry.log_id, &proposal.0, responder.is_some()).await?)
                 }
                 EntryPayload::Membership(membership) => {
                     self.covered.last_membership = StoredMembership::new(Some(entry.log_id), membership);
@@ -283,9 +313,12 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
                 responder.send(answer);
             }
             run += 1;
-            if run % caps::APPLY_YIELD_ENTRIES == 0 || run_bytes >= caps::APPLY_YIELD_BYTES {
+            // A short entry can take long, because of the sweep.
+            let is_long = run_start.elapsed() >= caps::APPLY_YIELD_INTERVAL;
+            if run % caps::APPLY_YIELD_ENTRIES == 0 || run_bytes >= caps::APPLY_YIELD_BYTES || is_long {
                 run_bytes = 0;
                 tokio::task::yield_now().await;
+                run_start = Instant::now();
             }
         }
         Ok(())
@@ -405,7 +438,7 @@ mod tests {
         let mut upgrade = Vec::new();
         ShardEntry::Upgrade(new).encode(&mut upgrade);
         let mut leader = open(new, leader_files.clone()).await.unwrap();
-        leader.apply_entry(log_id(1, 5), &upgrade, true).unwrap();
+        leader.apply_entry(log_id(1, 5), &upgrade, true).await.unwrap();
         leader.covered.last_log_id = Some(log_id(1, 5));
         let Snapshot { meta, snapshot } = leader.get_snapshot_builder().await.build_snapshot().await.unwrap();
 
@@ -415,7 +448,7 @@ mod tests {
 
         let mut outdated = open(old, files()).await.unwrap();
         let problems = [
-            outdated.apply_entry(log_id(1, 5), &upgrade, false).unwrap_err().to_string(),
+            outdated.apply_entry(log_id(1, 5), &upgrade, false).await.unwrap_err().to_string(),
             outdated.install_snapshot(&meta, snapshot).await.unwrap_err().to_string(),
             open(old, leader_files).await.unwrap_err().to_string(),
         ];

@@ -1,7 +1,8 @@
 //! The entries that a leader proposes by itself: upgrades, the lag of its time, its capacity bounds, policy changes and splits.
 
 use quorate_core::{
-    Bounds, CommandList, PolicyChange, PolicyDefs, PolicyVersion, ShardCommand, ShardEntry, ShardVersion, TimeLag,
+    Bounds, CommandList, LongStep, PolicyChange, PolicyDefs, PolicyVersion, ShardCommand, ShardEntry, ShardVersion,
+    Stamp, TimeLag,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -27,6 +28,8 @@ pub(super) struct OwnEntries {
     version: VersionGate,
     /// The old and new versions of the last policy change that was proposed.
     proposed_policies: Option<(PolicyVersion, PolicyVersion)>,
+    /// The time up to which due plan changes are stored ahead of the next policy change, once that has begun.
+    storing_until: Option<Stamp>,
     /// The bounds that this term has last proposed, or found already applied.
     proposed_bounds: Option<Bounds>,
     proposed_split: Option<Split>,
@@ -47,6 +50,7 @@ impl OwnEntries {
             directives: shard.directives(),
             version: VersionGate::new(shard),
             proposed_policies: None,
+            storing_until: None,
             proposed_bounds: None,
             proposed_split: None,
             proposed_lag: None,
@@ -113,13 +117,22 @@ impl OwnEntries {
         let bounds = directives.bounds_for(self.proposed_bounds.unwrap_or_else(|| context.shard.bounds()));
         let mut commands = Vec::from_iter(self.due_bounds(context, bounds.unwrap_or(self.bounds)));
         if let Some(newest) = self.due_policies(context, pipeline) {
+            if commands.is_empty() && self.must_store_changes(context, &newest) {
+                let (tick, mut contents) = self.batch(context, vec![ShardCommand::Tick]);
+                // Only one is in flight at a time, so that checks pass between them.
+                contents.changes_policies = true;
+                return Some((tick, contents));
+            }
             let step = Some((context.policies.version(), newest.version()));
             let change = PolicyChange::new(&context.policies, &newest);
-            if !context.policies.has_options() && !newest.has_options() {
+            // Only an entry of its own can be applied as a `LongStep`.
+            let needs_entry = self.version() >= ShardVersion::BOUNDED_STEPS;
+            if !needs_entry && !context.policies.has_options() && !newest.has_options() {
                 self.proposed_policies = step;
                 commands.push(ShardCommand::ChangePolicies(change));
             } else if commands.is_empty() && self.version() >= ShardVersion::ESCROW {
                 self.proposed_policies = step;
+                self.storing_until = None;
                 (contents.changes_policies, contents.may_restore_allowance) = (true, true);
                 return Some((ShardEntry::Policies { stamp: context.stamp().1, change }, contents));
             }
@@ -127,6 +140,14 @@ impl OwnEntries {
         self.may_be_due = !commands.is_empty();
         // These get a batch of their own: added to a full batch, they would make the entry too long to decode.
         self.may_be_due.then(|| self.batch(context, commands))
+    }
+
+    /// Returns whether ticks must store the plan changes that are due before the shard gets the `newest` policies. It would
+    /// otherwise store them all at once. Those that fall due meanwhile are left to it, or the policies might never arrive.
+    fn must_store_changes<S: Proposer>(&mut self, context: &mut Context<S>, newest: &PolicyDefs) -> bool {
+        let due = context.shard.read(|shard, _| LongStep::changes_due(shard, newest)).flatten();
+        self.version() >= ShardVersion::BOUNDED_STEPS
+            && due.is_some_and(|due| due <= *self.storing_until.get_or_insert_with(|| context.stamp().1))
     }
 
     /// Returns the shard's lag, if a new leader would derive another one from the log.

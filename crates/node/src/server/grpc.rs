@@ -59,10 +59,15 @@ pub(crate) async fn serve_with(
     let port = Arc::new(Port::new(connection_limit, routes, tls, authorizer));
     // Each connection holds a receiver while it is open.
     let stopping = watch::Sender::new(false);
-    let accepting = Connections::new(listener, connection_limit).for_each(|accepted| {
-        Arc::clone(&port).spawn(accepted, stopping.subscribe());
-        ready(())
-    });
+    let accepting = async {
+        let mut connections = Connections::new(listener, connection_limit).enumerate();
+        while let Some((count, accepted)) = connections.next().await {
+            Arc::clone(&port).spawn(accepted, stopping.subscribe());
+            if count % caps::ACCEPTS_PER_TURN == 0 {
+                tokio::task::yield_now().await;
+            }
+        }
+    };
     tokio::select! {
         () = accepting => {}
         () = stop => {}

@@ -8,10 +8,8 @@
 //!
 //! A misbehaving client cannot slow down the node or other scrapers. Connections are few and [limited per
 //! address](PerAddressBudget), and each is closed after [`caps::SCRAPE_TIMEOUT`]. The text is rendered at most once
-//! per [`caps::SCRAPE_CACHE_TTL`], and all responses share one copy in each format.
+//! per [`caps::SCRAPE_CACHE_TTL`], off the serving thread, and all responses share one copy in each format.
 
-use std::convert::Infallible;
-use std::future::ready;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -118,7 +116,14 @@ pub(crate) async fn serve_metrics_and_probes(
         let (page, readiness) = (Arc::clone(&page), readiness.clone());
         task::spawn(async move {
             let answer = service_fn(move |request: Request<Incoming>| {
-                ready(Ok::<_, Infallible>(page.answer(&request, readiness())))
+                let (page, readiness, request) = (Arc::clone(&page), readiness(), request.map(drop));
+                async move {
+                    if request.uri().path() != "/metrics" {
+                        return Ok(page.answer(&request, readiness));
+                    }
+                    #[expect(clippy::disallowed_methods, reason = "no simulation has this server")]
+                    tokio::task::spawn_blocking(move || page.answer(&request, readiness)).await
+                }
             });
             let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), answer);
             // Errors and timeouts are ignored: the scraper can simply retry.

@@ -189,6 +189,7 @@ fn build_snapshot(state: &ControlState, leaders: &Leaders, counts: Counts) -> To
         shards: state.shards.iter().map(shard).collect(),
         ring_secret: Bytes::copy_from_slice(&state.ring_secret().0),
         policies: None,
+        policy_difference: None,
         live_clients: counts.live_clients,
         policy_clients: counts.policy_clients,
         cluster_version: state.cluster_version,

@@ -204,6 +204,13 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Framed<T> {
         }
     }
 
+    /// Changes the keepalive's interval, from its next tick on.
+    pub fn set_keepalive_interval(&mut self, interval: Duration) {
+        if std::mem::replace(&mut self.keepalive_interval, interval) != interval {
+            self.silent_ticks = 0;
+        }
+    }
+
     /// Runs the keepalive timer, which also shrinks the buffers. It may queue a ping, so flush afterwards.
     ///
     /// # Errors

@@ -1639,6 +1639,9 @@ pub struct WatchTopologyRequest {
     /// `counted_by` is not this cluster's ID, the client is assumed to have none.
     #[prost(uint64, tag = "2")]
     pub policy_version: u64,
+    /// Whether the client reads `policy_difference`.
+    #[prost(bool, tag = "3")]
+    pub accepts_differences: bool,
 }
 /// The topology as the responding node knows it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1680,6 +1683,25 @@ pub struct TopologyUpdate {
     /// The cluster version. Nodes that support only versions below 5 send 0.
     #[prost(uint32, tag = "10")]
     pub cluster_version: u32,
+    /// Takes the place of `policies` if the client accepts differences, but never in the first update on a stream.
+    #[prost(message, optional, tag = "11")]
+    pub policy_difference: ::core::option::Option<PolicyDifference>,
+}
+/// The changes between two policy sets. A client that cannot apply them opens a new stream, which starts with all policies.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PolicyDifference {
+    /// The version of the set that the changes apply to.
+    #[prost(uint64, tag = "1")]
+    pub after: u64,
+    /// The version of the new set, with the policies that are new or have changed.
+    #[prost(message, optional, tag = "2")]
+    pub changed: ::core::option::Option<PolicySet>,
+    /// The IDs of the policies that were removed.
+    #[prost(uint32, repeated, tag = "3")]
+    pub removed: ::prost::alloc::vec::Vec<u32>,
+    /// The number of policies that the client has afterward.
+    #[prost(uint32, tag = "4")]
+    pub count: u32,
 }
 /// The number of clients that may use each of some policies.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

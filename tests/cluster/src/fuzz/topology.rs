@@ -39,6 +39,8 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let window = AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000_000) };
     let policy = PolicyDef::new("per-user", window).with_id(PolicyId(1));
     let set = convert::defs_to_wire(&PolicyDefs::new(PolicyVersion(1), [policy]));
+    let changed = Some(v1::PolicySet { version: 2, ..set.clone() });
+    let difference = v1::PolicyDifference { after: 1, changed, removed: vec![2], count: 1 };
     let half = u64::MAX / 2;
     let shard = |id, first, last, term, leader| v1::Shard {
         id,
@@ -62,6 +64,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
             policies,
             live_clients: 2,
             policy_clients: Vec::new(),
+            policy_difference: (epoch == 2).then(|| difference.clone()),
         };
         update.encode_to_vec()
     };

@@ -128,8 +128,17 @@ impl<'a> Route<'a> {
             answers = Some(peer.answers());
             sleep(caps::STALL_TIMEOUT).await;
         }
-        engine.report_stalled(&peer.address);
-        engine.changes.clone().wait_for(|_| self.is_leader(peer) == Some(false)).await.is_ok()
+        let report = async {
+            sleep(engine.switch_timeout - caps::STALL_TIMEOUT).await;
+            engine.report_stalled(&peer.address);
+            std::future::pending().await
+        };
+        let mut changes = engine.changes.clone();
+        tokio::select! {
+            biased;
+            changed = changes.wait_for(|_| self.is_leader(peer) == Some(false)) => changed.is_ok(),
+            never = report => never,
+        }
     }
 }
 

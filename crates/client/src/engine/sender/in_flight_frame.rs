@@ -1,6 +1,7 @@
 //! The state of one frame in flight: its sequence number, its attempts, and whether it may have been executed.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use quorate_core::{NodeId, Sequence, SessionId};
 use smallvec::SmallVec;
@@ -41,8 +42,8 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    pub(crate) fn new(node: NodeId, generation: Generation, tag: u64, now: Instant) -> Attempt {
-        Attempt { node, generation, tag, at: now, stalled_at: now + caps::STALL_TIMEOUT }
+    pub(crate) fn new(node: NodeId, generation: Generation, tag: u64, now: Instant, timeout: Duration) -> Attempt {
+        Attempt { node, generation, tag, at: now, stalled_at: now + timeout }
     }
 
     pub(crate) fn is_on(&self, node: NodeId, generation: Generation) -> bool {
@@ -161,7 +162,7 @@ mod tests {
         }
         let (mut frame, session) = (InFlightFrame::new(builder.seal()), SessionId(7));
         frame.number = Some((session, Sequence(1)));
-        frame.start_attempt(Attempt::new(NodeId(1), Generation::default(), 1, now));
+        frame.start_attempt(Attempt::new(NodeId(1), Generation::default(), 1, now, caps::STALL_TIMEOUT));
 
         let (first, second): (Vec<u32>, Vec<u32>) =
             frame.sealed.awaited_positions().partition(|position| position % 2 == 0);

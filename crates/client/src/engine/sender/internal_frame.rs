@@ -84,7 +84,7 @@ impl ShardSender {
         let budget = Some(to_micros(timeout));
         let head =
             FrameHead { tag: ctx.next_tag(), shard: self.shard, epoch: ctx.epoch, budget, ..FrameHead::default() };
-        let attempt = Attempt::new(node, generation, head.tag, ctx.now);
+        let attempt = Attempt::new(node, generation, head.tag, ctx.now, self.switch_timeout(node, ctx));
         let mut frame = packer.pack(&head);
         frame.relay = self.needs_relay(node, ctx);
         let accepted = ctx.connections.send(node, generation, &frame, ctx.now);

@@ -62,6 +62,10 @@ pub(crate) struct SendContext<'a> {
     pub(crate) escrow_policies: &'a BTreeSet<u32>,
     /// The circuit breaker counts a slower response than this as late.
     pub(crate) slow_call_threshold: Duration,
+    /// This client's time within [`caps::SWITCH_TIMEOUT`].
+    pub(crate) switch_timeout: Duration,
+    /// The node that has sent the latest topology, if its address is known.
+    pub(crate) watched: Option<NodeId>,
     pub(crate) connections: &'a mut Connections,
     pub(crate) jitter: &'a mut Jitter,
     pub(crate) time: &'a ClusterTime,
@@ -311,11 +315,11 @@ impl ShardSender {
             return SendResult::Dropped;
         }
         let lowest_unanswered = self.lowest_unanswered(session, sequence);
-        let relay = self.needs_relay(node, ctx);
+        let (relay, timeout) = (self.needs_relay(node, ctx), self.switch_timeout(node, ctx));
         let Some(frame) = self.frames.get_mut(at) else { return SendResult::Kept };
         let (is_first, budget_us) =
             (frame.is_unsent(), frame.sealed.latest().map_or(1, |latest| budget(latest, ctx.now)));
-        let attempt = Attempt::new(node, generation, ctx.next_tag(), ctx.now);
+        let attempt = Attempt::new(node, generation, ctx.next_tag(), ctx.now, timeout);
         let message = frame.sealed.message(|message| {
             message.tag = attempt.tag;
             message.shard = self.shard.0;
@@ -342,6 +346,17 @@ impl ShardSender {
     /// `node` redirects the next frame as usual.
     fn needs_relay(&self, node: NodeId, ctx: &mut SendContext<'_>) -> bool {
         self.named_leader.is_some_and(|leader| leader != node && ctx.connections.is_cut_off(leader, ctx.now))
+    }
+
+    /// Returns the time without a response from `node` after which the client asks another node for the topology.
+    fn switch_timeout(&self, node: NodeId, ctx: &SendContext<'_>) -> Duration {
+        let is_announced = ctx.watched.is_some_and(|watched| watched != node && self.replicas.contains(&watched));
+        ctx.switch_timeout + if is_announced { caps::SWITCH_GRACE } else { Duration::ZERO }
+    }
+
+    /// Returns the nodes that may come to lead the shard, if this client uses it.
+    pub(crate) fn replicas_in_use(&self) -> &[NodeId] {
+        if self.session.is_some() || self.has_work() { &self.replicas } else { &[] }
     }
 
     fn lowest_unanswered(&self, session: SessionId, own: Sequence) -> Sequence {

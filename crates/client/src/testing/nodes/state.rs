@@ -165,6 +165,7 @@ impl ClusterState {
             v1::Shard { id: id.0, first, last, replicas: (1..=NODES).collect(), leader, term, ..Default::default() }
         };
         v1::TopologyUpdate {
+            policy_difference: None,
             cluster_version: self.cluster_version,
             cluster_id: vec![self.cluster_id; 16].into(),
             cluster_name: "fake".into(),

@@ -21,7 +21,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use quorate_client::task;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -111,13 +111,13 @@ async fn serve(
     };
     let mut stop_signal = std::pin::pin!(stop_signal);
     let connection_limits = http::ConnectionLimits::new(&config)?;
-    let listener = listen_on("listen", settings.listen).await.map_err(|error| error.to_string())?;
+    let listener = listen_on("listen", settings.listen).map_err(|error| error.to_string())?;
     let metrics_listener = match settings.metrics.listen {
-        Some(address) => Some(listen_on("metrics.listen", address).await.map_err(|error| error.to_string())?),
+        Some(address) => Some(listen_on("metrics.listen", address).map_err(|error| error.to_string())?),
         None => None,
     };
     let http_listener = match config.http {
-        Some(address) => Some(listen_on("http", address).await.map_err(|error| error.to_string())?),
+        Some(address) => Some(listen_on("http", address).map_err(|error| error.to_string())?),
         None => None,
     };
     let env = Environment::real(&settings.data_dir).await.map_err(|error| error.to_string())?;
@@ -149,6 +149,7 @@ async fn serve(
     }
     node.record_settings(&config.given);
     task::spawn(load::measure(Arc::downgrade(&node), settings.threads));
+    task::spawn(metrics::measure_steps(settings.threads));
     let _ = metrics_node.set(Arc::downgrade(&node));
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async move {
@@ -221,8 +222,14 @@ fn spawn_metrics(listener: TcpListener, began: Wall, node: Arc<OnceLock<Weak<Nod
 }
 
 /// Binds `address`. `setting` names the setting that it came from, for error messages.
-async fn listen_on(setting: &'static str, address: SocketAddr) -> Result<TcpListener, ListenError> {
-    TcpListener::bind(address).await.map_err(|source| match source.kind() {
+fn listen_on(setting: &'static str, address: SocketAddr) -> Result<TcpListener, ListenError> {
+    let listen = || {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        socket.listen(caps::ACCEPT_BACKLOG)
+    };
+    listen().map_err(|source| match source.kind() {
         ErrorKind::AddrInUse => ListenError::AddressInUse { setting, address },
         _ => ListenError::Bind { setting, address, source },
     })

@@ -76,6 +76,10 @@ impl SnapshotFiles {
         SnapshotFiles { is_salvage: true, ..Self::new(disk, cluster, group) }
     }
 
+    pub(in crate::raft) fn disk(&self) -> &Disk {
+        &self.disk
+    }
+
     /// Returns the group that the snapshots belong to.
     pub fn group(&self) -> GroupId {
         self.group

@@ -199,3 +199,44 @@ async fn idle_shard_ticks_only_while_state_can_expire() {
     assert!(ticks > 0);
     assert_eq!(harness.fake.inner().state.keys(), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn due_plan_changes_are_stored_by_ticks_ahead_of_an_edit_and_frames_pass_between_them() {
+    use quorate_core::{Assign, Assignment, Override, PlanChange, PlanLimit, RingSecret, TableSecret};
+    let with_plan = |version, limit| {
+        let mut policy = PolicyDef::new("p", AlgorithmDef::FixedWindow { limit, window: Micros(1_000_000) });
+        policy.set_plan(PlanLimit::new("pro", Override::default()));
+        PolicyDefs::new(PolicyVersion(version), [policy.with_id(PolicyId(1))])
+    };
+    let harness = harness(LARGE_QUEUE);
+    harness
+        .fake
+        .inner()
+        .state
+        .apply_log_entry(Term(1), Index(0), &ShardEntry::Upgrade(ShardVersion::NEWEST), false)
+        .unwrap();
+    let change = PolicyChange::new(&PolicyDefs::default(), &with_plan(1, 5));
+    harness
+        .fake
+        .inner()
+        .state
+        .apply_log_entry(Term(1), Index(0), &ShardEntry::Policies { stamp: Stamp(1), change }, false)
+        .unwrap();
+    for number in 0..300 {
+        let change = PlanChange::assign(Assignment::new(number.to_string(), "pro")).with_at(Stamp(2));
+        harness.fake.apply_foreign(&Assign::new(&RingSecret([1; 16]), &TableSecret([2; 16]), change).into());
+    }
+    harness.fake.inner().allowed_version.send_replace(ShardVersion::NEWEST);
+    harness.fake.lead(1, ME);
+    harness.publish_policies(&with_plan(2, 6)).await;
+    harness.submit(1, 1, LONG_TIMEOUT);
+    harness.settle().await;
+    while harness.fake.policy_defs().version() < PolicyVersion(2) {
+        assert!(harness.fake.commit());
+        harness.settle().await;
+    }
+    let is_tick = |entry: &ShardEntry| entry.steps()[0].group.commands[0].1 == ShardCommand::Tick;
+    // The first tick stores 128 for the time that has passed, and the others 50 each. The last finds nothing left.
+    let expected = [true, false, true, true, true, true, true];
+    assert_eq!(Vec::from_iter(harness.fake.inner().log.iter().map(is_tick)), expected);
+}

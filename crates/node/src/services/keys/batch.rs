@@ -66,7 +66,11 @@ impl ServiceCall {
         let mut written = vec![Written { change: Err(mismatch()), had_lost_attempt: false }; batch.keys().len()];
         let mut unsent: Vec<usize> = (0..written.len()).collect();
         loop {
-            unsent = self.send_parts(batch, unsent, &mut written).await?;
+            let mut moved = Vec::new();
+            while !unsent.is_empty() {
+                moved.extend(self.send_parts(batch, &mut unsent, &mut written).await?);
+            }
+            unsent = moved;
             if unsent.is_empty() || self.await_layout(self.state.layout() + 1).await.is_err() {
                 return Ok(written);
             }
@@ -87,16 +91,17 @@ impl ServiceCall {
         Ok(Written { change, had_lost_attempt: routed.had_lost_attempt })
     }
 
-    /// Sends each shard its part of the changes at `indexes`. Returns the indexes of those that a split has moved.
+    /// Sends each shard its next part of the changes at the indexes `unsent`, and leaves the others there. Returns the indexes of those that a split has moved.
     async fn send_parts<B: Batch>(
         &self,
         batch: &B,
-        indexes: Vec<usize>,
+        unsent: &mut Vec<usize>,
         written: &mut [Written<B::Change>],
     ) -> Result<Vec<usize>, Status> {
         let (keys, mut by_shard) = (batch.keys(), BTreeMap::<ShardId, Vec<usize>>::new());
-        for at in indexes {
-            by_shard.entry(self.shard_of(keys[at])?.id).or_default().push(at);
+        for at in std::mem::take(unsent) {
+            let part = by_shard.entry(self.shard_of(keys[at])?.id).or_default();
+            if part.len() < caps::CHANGES_PER_ENTRY { part.push(at) } else { unsent.push(at) }
         }
         let calls = by_shard.values().map(|indexes| {
             let mut request = self.change_request(batch.part(indexes));
