@@ -152,6 +152,9 @@ bench-split *args: (bench-cluster "split" args)
 # Measures the memory of a million assigned keys, and latency while their plan is edited and their usage exported.
 bench-plans *args: (bench-cluster "plans" args)
 
+# Measures how 1,000 clients recover from faults, and how each administrative call delays checks.
+bench-stalls *args: (bench-cluster "stalls" args)
+
 # Measures throughput and capacity on 3, 6 and 9 nodes with CPU quotas. Needs root, for cgroups.
 bench-scale *args: (bench-cluster "scale" args)
 
@@ -161,7 +164,7 @@ bench-overload *args: (bench-cluster "overload" args)
 [private]
 bench-cluster what *args:
     cargo build --profile dist --package quorate-node --bin quorated --package quorate-gateway \
-        --bin quorate-gateway --package quorate-peers --bin bench-cluster
+        --bin quorate-gateway --package quorate-cli --bin quorate --package quorate-peers --bin bench-cluster
     target/dist/bench-cluster {{what}} {{args}}
 
 # Runs the long form of the property tests: a million events per algorithm.

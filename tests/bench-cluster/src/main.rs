@@ -1,7 +1,7 @@
 //! `bench-cluster`: benchmarks of whole clusters, run as real processes on one machine.
 //!
-//! `overhead`, `idle`, `failover`, `snapshot`, `split`, `scale`, `placement`, `soak` and `overload` measure Quorate
-//! alone, each in the module of that name. `durable` compares the calls that wait for a commit with Redis.
+//! `overhead`, `idle`, `failover`, `snapshot`, `split`, `scale`, `placement`, `soak`, `stalls` and `overload` measure
+//! Quorate alone, each in the module of that name. `durable` compares the calls that wait for a commit with Redis.
 //!
 //! `peers` compares Quorate with other rate limiters, using the same callers, keys and token bucket for all. In each
 //! round, every contender is started, measured and stopped in turn, and each figure is the median over the rounds.
@@ -42,6 +42,7 @@ mod slow;
 mod snapshot;
 mod soak;
 mod split;
+mod stalls;
 mod throttlecrab;
 
 use std::future::Future;
@@ -90,6 +91,8 @@ enum Benchmark {
     Split(split::Args),
     /// Measure the memory of assigned keys, and the effect of editing their plan and exporting their usage
     Plans(plans::Args),
+    /// Measure how a fleet of clients recovers from faults, and how administrative calls delay checks
+    Stalls(stalls::Args),
     /// Measure how throughput and capacity grow as nodes with a CPU quota join
     Scale(scale::Args),
     /// Measure a cluster under ten times its peak load
@@ -174,6 +177,7 @@ fn main() -> ExitCode {
         Benchmark::Snapshot(args) => snapshot::run(&args),
         Benchmark::Split(args) => split::run(&args),
         Benchmark::Plans(args) => plans::run(&args),
+        Benchmark::Stalls(args) => stalls::run(&args),
         Benchmark::Scale(args) => scale::run(&args),
         Benchmark::Overload(args) => overload::run(&args),
         Benchmark::Echo { port } => echo::serve(port),

@@ -50,21 +50,21 @@ impl<'a> Nodes<'a> {
         servers: &mut Servers,
         zones: &[&str],
     ) -> Result<(Admin, Vec<String>), String> {
-        self.start_with(servers, None, zones).await
+        self.start_with(servers, None, &Vec::from_iter(zones.iter().map(|zone| format!("--zone={zone}")))).await
     }
 
-    /// Like [`start_in_zones`](Self::start_in_zones), with an admin client that uses `tls`.
-    async fn start_with(
+    /// Like [`start`](Self::start), with an admin client that uses `tls`, and one of `own_arguments` for each node.
+    pub(crate) async fn start_with(
         &self,
         servers: &mut Servers,
         tls: Option<Tls>,
-        zones: &[&str],
+        own_arguments: &[String],
     ) -> Result<(Admin, Vec<String>), String> {
         let ports = free_ports(self.count)?;
         let addresses: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         for (at, port) in ports.into_iter().enumerate() {
             let mut command = self.command(servers, port);
-            command.args(zones.get(at).map(|zone| format!("--zone={zone}")));
+            command.args(own_arguments.get(at));
             servers.start(command, port).await?;
         }
         let admin = Admin::new(addresses.clone()).map_err(client_error)?.deadline(START_TIMEOUT);
