@@ -2,7 +2,8 @@
 //!
 //! A check names its key only by a fingerprint, whose table hash differs under each policy. So the table is ordered by
 //! the ring hash, and a lookup hashes the text of each assigned key with that ring hash. Nearly always there is one, and
-//! [a crowded tag has an index](super::tag_index). A key's states are therefore not marked, and a plan can name another policy without visiting its keys.
+//! [a crowded tag has an index](super::tag_index). A key's states are therefore not marked, and a plan can name another
+//! policy without visiting its keys.
 //!
 //! Invariants: `sum`, `bytes` and the sizes are the totals over all entries, and there is a `secret` if there are any.
 

@@ -11,7 +11,6 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::caps;
 use crate::mutex::locked;
-use crate::raft::runtime::until_tick;
 
 /// The longest steps of the running window and of the one before.
 static LONGEST: Mutex<[Duration; 2]> = Mutex::new([Duration::ZERO; 2]);
@@ -23,7 +22,9 @@ pub(super) fn recent() -> Duration {
 }
 
 /// Measures the steps of the current runtime, which has `threads` threads. Never returns.
-pub(crate) async fn measure_steps(threads: usize) {
+///
+/// `until_tick` lengthens a delay so that it ends with the timers of Raft, and an idle node does not wake for it.
+pub(crate) async fn measure_steps(threads: usize, until_tick: fn(Duration) -> Duration) {
     // With several threads, this task moves between them.
     let clock = if threads == 1 { ClockId::ThreadCPUTime } else { ClockId::ProcessCPUTime };
     let cpu = || Duration::try_from(clock_gettime(clock)).unwrap_or_default();
@@ -33,7 +34,6 @@ pub(crate) async fn measure_steps(threads: usize) {
         let (start, cpu_at_start) = (Instant::now(), cpu());
         let mut cpu_before = cpu_at_start;
         while start.elapsed() < caps::STEP_LOAD_INTERVAL {
-            // The timers of Raft share a tick, so an idle node does not wake for this one.
             let delay = if is_busy { caps::STEP_SAMPLE_INTERVAL } else { until_tick(caps::STEP_SAMPLE_INTERVAL) };
             let due = Instant::now() + delay;
             sleep_until(due).await;

@@ -64,12 +64,17 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
             policies,
             live_clients: 2,
             policy_clients: Vec::new(),
-            policy_difference: (epoch == 2).then(|| difference.clone()),
+            policy_difference: (epoch == 3).then(|| difference.clone()),
         };
         update.encode_to_vec()
     };
     let first = report(1, vec![shard(1, 0, half, 4, 2), shard(2, half + 1, u64::MAX, 1, 0)], Some(set));
     let leader = report(1, vec![shard(1, 0, half, 3, 1), shard(2, half + 1, u64::MAX, 2, 3)], None);
     let whole = report(2, vec![shard(3, 0, u64::MAX, 1, 1)], None);
-    vec![("one", joined([first.clone()])), ("several", joined([first, leader, whole]))]
+    let edit = report(3, vec![shard(3, 0, u64::MAX, 1, 1)], None);
+    vec![
+        ("one", joined([first.clone()])),
+        ("several", joined([first.clone(), leader, whole])),
+        ("difference", joined([first, edit])),
+    ]
 }

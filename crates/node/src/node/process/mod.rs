@@ -149,7 +149,7 @@ async fn serve(
     }
     node.record_settings(&config.given);
     task::spawn(load::measure(Arc::downgrade(&node), settings.threads));
-    task::spawn(metrics::measure_steps(settings.threads));
+    task::spawn(metrics::measure_steps(settings.threads, crate::raft::runtime::until_tick));
     let _ = metrics_node.set(Arc::downgrade(&node));
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async move {

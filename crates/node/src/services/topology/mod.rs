@@ -3,7 +3,8 @@
 //! One task builds a snapshot for all streams. Changes in quick succession, such as elections in several shards, are
 //! merged into one update, and a slow stream skips to the latest. A client is sent the policies only if they are newer
 //! than its own: they can make up nearly all of an update, and a failover updates every client and makes many of them
-//! reconnect to another node. A client that accepts differences gets only those. A client gets a placeholder for each policy that needs a capability which it lacks.
+//! reconnect to another node. A client that accepts differences gets only those. A client gets a placeholder for each
+//! policy that needs a capability which it lacks.
 
 #![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
 
