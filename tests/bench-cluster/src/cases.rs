@@ -182,6 +182,7 @@ pub(crate) const RLS_UNIT: Case = escrowed("quorate RLS, rule with a unit", case
 pub(crate) const RLS_UNIT_1: Case = Case { name: "quorate RLS, rule with a unit, one caller", callers: 1, ..RLS_UNIT };
 /// A rule per day, whose policy has none.
 pub(crate) const RLS_EXACT: Case = case("quorate RLS, rule without escrow", CONNECTIONS, 1);
+pub(crate) const RLS_EXACT_1: Case = case("quorate RLS, rule without escrow, one caller", 1, 1);
 pub(crate) const RLS_UNIT_HALF: Case =
     Case { name: "quorate RLS, rule with a unit, half of the peak", is_half_of_peak: true, ..RLS_UNIT };
 pub(crate) const HTTP_ESCROW: Case = escrowed("quorate HTTP check, escrow", RLS_EXACT);

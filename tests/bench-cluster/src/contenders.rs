@@ -98,9 +98,17 @@ impl Contender {
             }
             Contender::QuorateLease => &[CACHED_DENIAL, LEASED_KEY, LEASED_SCARCE_KEY],
             Contender::QuorateTmpfs => &[CHECK_1_TMPFS],
-            Contender::QuorateGateway => {
-                &[RLS_UNIT, RLS_UNIT_HALF, RLS_UNIT_1, RLS_EXACT, HTTP_ESCROW, HTTP_LIVEZ, HTTP_EXACT, HTTP_RESERVE]
-            }
+            Contender::QuorateGateway => &[
+                RLS_UNIT,
+                RLS_UNIT_HALF,
+                RLS_UNIT_1,
+                RLS_EXACT,
+                RLS_EXACT_1,
+                HTTP_ESCROW,
+                HTTP_LIVEZ,
+                HTTP_EXACT,
+                HTTP_RESERVE,
+            ],
             Contender::OtherRls => &[OTHER_RLS, OTHER_RLS_1],
             Contender::Redis => &[REDIS, REDIS_PIPELINED],
             Contender::RedisFsync => &[REDIS_FSYNC, REDIS_FSYNC_PIPELINED],
