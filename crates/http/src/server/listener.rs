@@ -24,16 +24,24 @@ pub enum Listener {
     Unix(UnixListener, PathBuf),
 }
 
+/// Listens on `address`, with an accept queue that holds a fleet of clients that connect at once.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    listen_with(socket, address)
+}
+
+fn listen_with(socket: TcpSocket, address: SocketAddr) -> io::Result<TcpListener> {
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(caps::BACKLOG)
+}
+
 impl Listener {
     /// Listens on `address`. `setting` names the variables that chose it.
     pub async fn tcp(address: &Address, setting: &'static str) -> Result<Listener, Error> {
         let bound = async {
             let found = lookup_host((address.host.as_str(), address.port)).await?.min_by_key(SocketAddr::is_ipv6);
-            let found = found.ok_or_else(|| io::Error::other("the host has no address"))?;
-            let socket = if found.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            socket.set_reuseaddr(true)?;
-            socket.bind(found)?;
-            socket.listen(caps::BACKLOG)
+            listen(found.ok_or_else(|| io::Error::other("the host has no address"))?)
         };
         bound.await.map(Listener::Tcp).map_err(|source| Error::Listen { address: address.to_string(), setting, source })
     }
@@ -43,9 +51,7 @@ impl Listener {
         let bind = || {
             let socket = TcpSocket::new_v6()?;
             socket2::SockRef::from(&socket).set_only_v6(false)?;
-            socket.set_reuseaddr(true)?;
-            socket.bind((Ipv6Addr::UNSPECIFIED, address.port).into())?;
-            socket.listen(caps::BACKLOG)
+            listen_with(socket, (Ipv6Addr::UNSPECIFIED, address.port).into())
         };
         match (address.host == "0.0.0.0").then(bind) {
             Some(Ok(listener)) => Ok(Listener::Tcp(listener)),

@@ -24,7 +24,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 pub use self::address::Address;
 pub use self::file_limit::connection_limit;
-pub use self::listener::{Io, Listener};
+pub use self::listener::{Io, Listener, listen};
 pub use self::probes::{IsReady, probes};
 pub use self::tls::{Acceptor, TlsFiles};
 use crate::throttle::Throttle;

@@ -60,8 +60,6 @@ pub const RESERVED_CONNECTION_TIMEOUT: Duration = PEER_CONNECT_TIMEOUT;
 pub const RESERVED_REJECTION_GRACE: Duration = Duration::from_millis(10);
 /// Minimum interval between log lines about connections refused at the connection limit.
 pub const CONNECTION_LIMIT_LOG_INTERVAL: Duration = Duration::from_secs(1);
-/// Length of the queue of connections that the node has yet to accept. The kernel may lower it.
-pub(crate) const ACCEPT_BACKLOG: u32 = 4096;
 /// Number of connections that the node accepts before it lets other tasks run, so that a wave of handshakes delays no check.
 pub(crate) const ACCEPTS_PER_TURN: usize = 2;
 /// Delay after `accept` fails.

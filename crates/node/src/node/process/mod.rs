@@ -21,7 +21,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use quorate_client::task;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -223,13 +223,7 @@ fn spawn_metrics(listener: TcpListener, began: Wall, node: Arc<OnceLock<Weak<Nod
 
 /// Binds `address`. `setting` names the setting that it came from, for error messages.
 fn listen_on(setting: &'static str, address: SocketAddr) -> Result<TcpListener, ListenError> {
-    let listen = || {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        socket.listen(caps::ACCEPT_BACKLOG)
-    };
-    listen().map_err(|source| match source.kind() {
+    quorate_http::server::listen(address).map_err(|source| match source.kind() {
         ErrorKind::AddrInUse => ListenError::AddressInUse { setting, address },
         _ => ListenError::Bind { setting, address, source },
     })
