@@ -82,11 +82,25 @@ impl Servers {
 
 impl Drop for Servers {
     fn drop(&mut self) {
-        for child in &mut self.children {
+        // An instrumented program writes its profile only if it exits in order.
+        let is_profiling = std::env::var_os("LLVM_PROFILE_FILE").is_some();
+        for child in self.children.iter_mut().rev() {
+            let is_running = matches!(child.try_wait(), Ok(None));
+            let is_stopping = is_profiling && is_running && signal("TERM", child.id()).is_ok();
             // Ignore errors: the process may already have exited.
-            let _ = child.kill();
+            if !is_stopping {
+                let _ = child.kill();
+            }
             let _ = child.wait();
         }
+    }
+}
+
+/// Sends the signal `name`, such as `TERM`, to a process.
+pub(crate) fn signal(name: &str, pid: u32) -> Result<(), String> {
+    match Command::new("sh").args(["-c", &format!("kill -{name} {pid}")]).status() {
+        Ok(status) if status.success() => Ok(()),
+        failed => Err(format!("cannot send SIG{name} to process {pid}: {failed:?}")),
     }
 }
 

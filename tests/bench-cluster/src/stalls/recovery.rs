@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use quorate_client::admin::Admin;
@@ -12,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::Args;
 use super::fleet::{Fleet, POLICY};
 use crate::quorate::{Nodes, client_error, wait_until_gathered};
-use crate::servers::{Servers, resident};
+use crate::servers::{Servers, resident, signal};
 
 /// The interval between the checks of one client.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -120,11 +119,4 @@ fn sockets() -> Result<BTreeSet<PathBuf>, String> {
     let files = std::fs::read_dir("/proc/self/fd").map_err(|error| format!("cannot list the open files: {error}"))?;
     let targets = files.filter_map(|file| std::fs::read_link(file.ok()?.path()).ok());
     Ok(targets.filter(|target| target.to_string_lossy().starts_with("socket:")).collect())
-}
-
-fn signal(name: &str, pid: u32) -> Result<(), String> {
-    match Command::new("sh").args(["-c", &format!("kill -{name} {pid}")]).status() {
-        Ok(status) if status.success() => Ok(()),
-        failed => Err(format!("cannot send SIG{name} to process {pid}: {failed:?}")),
-    }
 }
