@@ -43,7 +43,7 @@ jobs:
           - runner: ubuntu-24.04-arm
             parts: programs image wheel
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 120
     env:
       PARTS: ${{ matrix.parts }}
     steps:
