@@ -6,12 +6,16 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 /// Maximum time for a server to start listening.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Maximum time for an instrumented server to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A set of server processes. Dropping it kills them and removes their directory.
 pub(crate) struct Servers {
@@ -85,23 +89,32 @@ impl Drop for Servers {
         // An instrumented program writes its profile only if it exits in order.
         let is_profiling = std::env::var_os("LLVM_PROFILE_FILE").is_some();
         for child in self.children.iter_mut().rev() {
-            let is_running = matches!(child.try_wait(), Ok(None));
-            let is_stopping = is_profiling && is_running && signal("TERM", child.id()).is_ok();
-            // Ignore errors: the process may already have exited.
-            if !is_stopping {
-                let _ = child.kill();
+            if is_profiling {
+                terminate(child);
             }
+            // Ignore errors: the process may already have exited.
+            let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
-/// Sends the signal `name`, such as `TERM`, to a process.
-pub(crate) fn signal(name: &str, pid: u32) -> Result<(), String> {
-    match Command::new("sh").args(["-c", &format!("kill -{name} {pid}")]).status() {
-        Ok(status) if status.success() => Ok(()),
-        failed => Err(format!("cannot send SIG{name} to process {pid}: {failed:?}")),
+/// Asks a running server to stop, and waits up to [`STOP_TIMEOUT`] for its exit.
+fn terminate(child: &mut Child) {
+    let is_running = |child: &mut Child| matches!(child.try_wait(), Ok(None));
+    if !is_running(child) || signal(Signal::TERM, child.id()).is_err() {
+        return;
     }
+    let until = Instant::now() + STOP_TIMEOUT;
+    while is_running(child) && Instant::now() < until {
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Sends a signal to a process.
+pub(crate) fn signal(signal: Signal, pid: u32) -> Result<(), String> {
+    let process = Pid::from_raw(pid.cast_signed()).ok_or("no process has the ID 0")?;
+    kill_process(process, signal).map_err(|error| format!("cannot send {signal:?} to process {pid}: {error}"))
 }
 
 /// Returns the resident memory of a process in bytes.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_client::admin::Admin;
 use quorate_core::{AlgorithmDef, Micros, PolicyDef, Rate};
+use rustix::process::Signal;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Args;
@@ -65,9 +66,9 @@ async fn round(clients: u32, quorated: &Path) -> Result<[Figures; 3], String> {
 
     let pid = servers.pids()[leader(&admin, &addresses).await?];
     let event = Event::begin(&admin).await?;
-    signal("STOP", pid)?;
+    signal(Signal::STOP, pid)?;
     sleep(PAUSE).await;
-    signal("CONT", pid)?;
+    signal(Signal::CONT, pid)?;
     let pause = event.end(&admin, &fleet).await?;
 
     let victim = leader(&admin, &addresses).await?;
