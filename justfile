@@ -202,6 +202,6 @@ bench-sick *args:
 outage:
     cargo bench --package quorate-tests --bench outage
 
-# Fuzzes one target, or `all`; without arguments, lists the targets. See tests/fuzz/README.md.
+# Fuzzes the targets of a comma-separated list, or `all`; without arguments, lists the targets. See tests/fuzz/README.md.
 fuzz target="" seconds="60":
     tests/fuzz/run {{target}} {{seconds}}

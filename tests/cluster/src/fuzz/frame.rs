@@ -198,6 +198,11 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     requests.check(0, &alice, false, None);
     requests.check(1, &alice, false, None);
     requests.identify(1, v1::RequestId { id: "order-7".into(), ttl_us: Some(60_000_000), retry: true, attempt: None });
+    let mut attempts = FramePacker::default();
+    let attempt = Some(v1::Attempt { number: 7, moves_on: true, after_denial: true, ..v1::Attempt::default() });
+    attempts.check(0, &alice, false, None);
+    attempts.identify(0, v1::RequestId { id: "order-7".into(), attempt, ..v1::RequestId::default() });
+    attempts.roll_back(1, &receipt, &[charge]);
     let mut session = FramePacker::default();
     session.open_session(0);
     session.close_session(1, SessionId(3));
@@ -210,6 +215,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("clear", clear.pack(&head).encode_to_vec()),
         ("floors", floors.pack(&head).encode_to_vec()),
         ("requests", requests.pack(&head).encode_to_vec()),
+        ("attempts", attempts.pack(&head).encode_to_vec()),
         ("session", session.pack(&without).encode_to_vec()),
     ]
 }

@@ -1,10 +1,11 @@
-//! Shard logs of versions 5 and 6, as seeds: request IDs, corrections, floors, resizes, splits and forfeited fractions.
+//! Shard logs of versions 5 to 7, as seeds: request IDs and their attempts, corrections, floors, resizes, splits and
+//! forfeited fractions.
 
 use quorate_core::policy::file::parse_file;
 use quorate_core::{
-    Assignment, Charge, Check, CheckKind, CommandList, Cost, Floor, HashRange, IdempotencyKey, Index, Limit,
-    LimitOptions, Micros, PolicyDefs, PolicyId, PolicyVersion, Receipt, RecordClass, RecordOptions, Resize, Retention,
-    Shard, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, Term, TimeLag,
+    Assignment, AttemptStep, Charge, Check, CheckKind, CommandList, Cost, Floor, HashRange, IdempotencyKey, Index,
+    Limit, LimitOptions, Micros, PolicyDefs, PolicyId, PolicyVersion, Receipt, RecordClass, RecordOptions, Resize,
+    Retention, Shard, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, Term, TimeLag,
 };
 use quorate_law::log_generator::replacement;
 use quorate_law::subject::{assign, fingerprint, key_text};
@@ -114,10 +115,30 @@ fn fractions() -> Log {
     log
 }
 
-pub(super) fn logs() -> [(&'static str, Log); 3] {
+/// Returns a log with each step of an attempt, and a rollback.
+fn attempts() -> Log {
+    let mut log = Log::new(ShardVersion::HOLDERS);
+    for (id, step) in [(1, AttemptStep::Hold(1)), (1, AttemptStep::HoldOrMoveOn(2)), (2, AttemptStep::Hold(3))] {
+        log.run_once(id, check(0, CheckKind::Check, &[]), |options| options.attempt = Some(step));
+    }
+    for (id, step) in [(1, AttemptStep::GiveUp(1)), (2, AttemptStep::GiveUp(3)), (2, AttemptStep::Supersede(NOW))] {
+        let mut options = RecordOptions::new("token:shop");
+        options.attempt = Some(step);
+        let key = IdempotencyKey::new([id; 16], [id; 16], Retention::key_for(TTL));
+        log.run(ShardCommand::claim(key).with_record_options(options));
+    }
+
+    let grant = log.run(check(1, CheckKind::Check, &[]));
+    let charge = Charge { policy: POLICY, key: fingerprint(0, 1), cost: Cost::ONE, mark: None };
+    log.run(ShardCommand::Refund { receipt: grant.position(), at: NOW, charges: [charge].into() }.into_rollback());
+    log
+}
+
+pub(super) fn logs() -> [(&'static str, Log); 4] {
     [
         ("requests-5", requests(ShardVersion::for_cluster(5))),
         ("requests-6", requests(ShardVersion::for_cluster(6))),
         ("fractions", fractions()),
+        ("attempts", attempts()),
     ]
 }

@@ -16,6 +16,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::idempotency_record::Retention;
 use quorate_proto::v1::keys_call::Call;
 use quorate_proto::v1::node_command::Command;
+use quorate_proto::v1::record_options::Attempt;
 
 use super::Target;
 
@@ -91,10 +92,19 @@ fn parts_in<M: Shaped>(bytes: &[u8]) -> Option<usize> {
 
 /// Returns a valid call that executes `command` under a record.
 fn recorded(command: Option<Command>, retention: Retention) -> Call {
+    attempted(command, retention, None)
+}
+
+fn attempted(command: Option<Command>, retention: Retention, attempt: Option<Attempt>) -> Call {
     let record =
         v1::IdempotencyRecord { id: vec![1; 16].into(), digest: vec![2; 16].into(), retention: Some(retention) };
-    let options =
-        v1::RecordOptions { owner: "team".into(), layout: 1, reserve_us: Some(1_000_000), ..Default::default() };
+    let options = v1::RecordOptions {
+        owner: "team".into(),
+        layout: 1,
+        reserve_us: Some(1_000_000),
+        attempt,
+        ..Default::default()
+    };
     let command = v1::NodeCommand { record: Some(record), command, options: Some(options), ..Default::default() };
     assert!(forwarded_commands(&command, None, ShardVersion::NEWEST).is_some(), "{command:?}");
     Call::Command(command)
@@ -115,6 +125,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     };
     let anchor = Anchor::new(7_200, true);
     let lot = CreditChange::add("acme", "order-7", 100).expires(Stamp(1 << 50));
+    let void = CreditChange::partial_void("acme", "order-7", 40);
     let revision: Revision = "01".repeat(16).parse().expect("a revision has 32 digits");
     let next = NextPlan::new(Some("free"), Stamp(1 << 50)).with_anchor(anchor);
     let sync = PlanSync::new(Some("pro")).with_anchor(anchor).with_next(next).with_revision(revision);
@@ -129,9 +140,11 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     vec![
         ("claim", forwarded(recorded(None, Retention::KeyForUs(600_000_000)))),
         ("check", forwarded(recorded(Some(Command::Frame(check)), Retention::KeyUntilUs(1 << 50)))),
+        ("give-up", forwarded(attempted(None, Retention::KeyForUs(600_000_000), Some(Attempt::GivesUp(7))))),
         ("refund", forwarded(recorded(Some(Command::Refund(grant)), Retention::HandleUntilUs(1 << 50)))),
         ("settle", forwarded(recorded(Some(Command::Settle(settlement)), Retention::HandleUntilUs(1 << 50)))),
         ("credit", forwarded(Call::Credit(v1::CreditsChangeRequest::new("api", lot)))),
+        ("partial-void", forwarded(Call::Credit(v1::CreditsChangeRequest::new("api", void)))),
         ("sync", forwarded(Call::SyncPlan(v1::PlanSyncRequest::new("acme", sync)))),
         ("change", forwarded(Call::Change(v1::PlanChangeRequest { changes, ..Default::default() }))),
         ("erase", forwarded(Call::Erase(v1::EraseRequest { key: "acme".into(), ..Default::default() }))),
