@@ -9,5 +9,7 @@ mod imports;
 mod links;
 mod packages;
 mod planted;
+#[cfg(target_os = "linux")]
+mod release_check;
 mod shard_logs;
 mod shipped_files;
