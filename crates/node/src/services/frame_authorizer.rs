@@ -147,7 +147,7 @@ impl FrameAuthorizer {
         match policy_name(&state, policy) {
             Some(name) => self.access.permit_policy(name).map_err(forbidden)?,
             None if policy > state.last_policy && policy_version > state.policy_defs().version().0 => {
-                let text = "this node has not received the frame's policy set yet; retry shortly";
+                let text = "this node has not received the client's policy set yet; retry shortly";
                 return Err(error(ErrorCode::PoliciesBehind, text.to_owned()));
             }
             None => {

@@ -279,7 +279,7 @@ impl Ingress {
                 }
                 UnpackError::Key { place, error: KeyRejection::PolicyNotReceived } => {
                     let text = format!(
-                        "the shard has policy set {} but the frame uses {}, and the command at position {place} names \
+                        "the shard has policy set {} but the client uses {}, and the command at position {place} names \
                          a new policy; retry shortly",
                         applied.version, head.policy_version
                     );
@@ -356,12 +356,12 @@ impl Ingress {
             ),
             Failure::Deadline => error(
                 ErrorCode::Deadline,
-                "the deadline passed before the frame was proposed; nothing was charged: raise the deadline, or \
-                 reduce the load",
+                "the deadline passed while the call was queued; nothing was charged: raise the deadline, or reduce \
+                 the load",
             ),
             Failure::Unknown => error(
                 ErrorCode::Unknown,
-                "the frame was proposed and may have been charged; resend the same frame to learn the outcome",
+                "the call is not committed yet, and may still be charged; with a request ID, a retry is charged once",
             ),
             Failure::Stopped => {
                 error(ErrorCode::Unavailable, "the node is stopping; nothing was charged: try another node")

@@ -114,8 +114,8 @@ pub const SETTINGS: &[Setting] = &[
         name: "initial_replicas",
         kind: Kind::Whole(1, 5),
         default: "",
-        meaning: "The number of replicas per shard of that cluster: 1, 3 or 5. Defaults to 3, or fewer until there are \
-            enough nodes. Ignored once the cluster exists.",
+        meaning: "The number of replicas per shard of that cluster. Defaults to 3, or fewer until there are enough \
+            nodes. Ignored once the cluster exists.",
         set: |config, value| config.forming.initial_replicas = value.whole() as u32,
     },
     Setting {
@@ -364,6 +364,8 @@ impl Setting {
     pub fn allowed(&self) -> String {
         match self.kind {
             Kind::Bool => "true or false".into(),
+            // The check of the forming settings rejects the even counts in this range.
+            Kind::Whole(..) if self.name == "initial_replicas" => "1, 3 or 5".into(),
             Kind::Whole(least, most) => format!("a whole number from {least} to {most}"),
             Kind::Word([only]) => format!("\"{only}\""),
             Kind::Word(words) => words.iter().map(|word| format!("\"{word}\"")).collect::<Vec<_>>().join(" or "),

@@ -292,17 +292,13 @@ impl ShardSender {
                 );
                 Action::Fail(Failure::Overloaded(Error::new(ErrorKind::Overloaded, text)))
             }
-            ErrorCode::Deadline => self.retry_later(
-                ctx,
-                ErrorKind::Deadline,
-                "could not propose the frame before its deadline",
-                node,
-                error,
-            ),
+            ErrorCode::Deadline => {
+                self.retry_later(ctx, ErrorKind::Deadline, "could not start the call before its deadline", node, error)
+            }
             ErrorCode::SessionSpan => self.retry_later(
                 ctx,
                 ErrorKind::Overloaded,
-                "has too many unacknowledged frames in this session",
+                "has too many unanswered calls of this client",
                 node,
                 error,
             ),
@@ -316,7 +312,7 @@ impl ShardSender {
                 self.retry_later(
                     ctx,
                     ErrorKind::Unknown,
-                    "does not know yet whether the frame was executed",
+                    "does not know yet whether the call was applied",
                     node,
                     error,
                 );
