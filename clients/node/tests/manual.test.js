@@ -27,7 +27,8 @@ function node(cwd, ...words) {
 }
 
 test("the examples compile with the settings of tsc --init", async (context) => {
-  const blocks = ["client/node.md", "recipes/protect-an-api.md"].flatMap((page) => codeBlocks(page, "js", "ts"));
+  const pages = ["client/node.md", "client/adapters.md", "recipes/protect-an-api.md"];
+  const blocks = pages.flatMap((page) => codeBlocks(page, "js", "ts"));
   const express4 = {
     extends: "./tsconfig.json",
     compilerOptions: { noEmit: true, paths: { express: [path.join(MODULES, "@types/express4/index.d.ts")] } },

@@ -1,4 +1,4 @@
-//! The one table of the settings that combine. It gives the errors, the warnings, and the page `docs/combinations.md`.
+//! The one table of the settings that combine. It gives the errors, the warnings, and a table in `docs/policies.md`.
 //!
 //! Shards validate the policies that they install, so the errors are part of how log entries decide. A new error needs a
 //! new shard version; a warning does not.

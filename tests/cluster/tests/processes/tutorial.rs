@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `sh` | starts the cluster or the service, on free ports |
 //! | `toml`, `python` | writes the file that the first line names |
-//! | `console` | runs each `$ ` line, and compares its output with the lines below it, in which `…` is any text |
+//! | `console` | runs each `$ ` command, and compares its output with the lines below it, in which `…` is any text |
 //! | `text` | nothing: these blocks show output that differs from run to run |
 //!
 //! The test allows for a busy machine. With `QUORATE_IDLE=1`, it keeps the default deadlines and repeats no failed check.
@@ -26,10 +26,10 @@ use tokio::net::TcpStream;
 /// The addresses that the page gives the service and the HTTP API.
 const SERVICE: &str = "127.0.0.1:3000";
 const HTTP_API: &str = "127.0.0.1:8080";
-/// The deadline of the service's checks and of the CLI, generous enough for a heavily loaded test machine.
+/// The deadline of an example's checks and of the CLI, generous enough for a heavily loaded test machine.
 const DEADLINE_MS: &str = "60000";
-/// Maximum number of tries to provoke a forfeit.
-const FORFEIT_ATTEMPTS: usize = 5;
+/// Maximum number of tries of a section that depends on timing.
+const ATTEMPTS: usize = 5;
 
 /// The reader's working directory, and the programs in their other terminals.
 struct Reader {
@@ -65,13 +65,9 @@ impl Reader {
                 }
                 ("console", transcript) => {
                     for step in format!("\n{transcript}").split("\n$ ").skip(1) {
-                        let (line, shown) = step.split_once('\n').unwrap_or((step, ""));
+                        let (line, shown) = split_command(step);
                         self.compare(line, shown).await?;
                     }
-                }
-                ("rust", excerpt) => {
-                    let example = read("examples/axum-api/main.rs");
-                    assert!(excerpt.lines().all(|line| example.contains(line.trim())), "not in the example: {excerpt}");
                 }
                 ("text", _) => {}
                 (language, _) => panic!("the test cannot follow a `{language}` block"),
@@ -80,24 +76,43 @@ impl Reader {
         Ok(())
     }
 
+    /// Follows `section` until its output is as shown, and runs the script `undo` after each failure.
+    async fn follow_with_retries(&mut self, section: &str, attempts: usize, undo: &str) {
+        let mut differences = Vec::new();
+        while let Err(difference) = self.follow(section).await {
+            differences.push(difference);
+            assert!(differences.len() < attempts, "{}", differences.join("\n"));
+            let printed = self.shell(&format!("{undo} && echo undone"));
+            assert!(printed.ends_with("undone\n"), "{printed}");
+        }
+    }
+
     /// Starts the program that `line` leaves running in a terminal, and waits until it serves.
     async fn start(&mut self, line: &str) {
         if matches!(line, "quorated dev" | "target/debug/quorated dev") {
             let dev = self.dev.insert(Dev::start(self.directory.path(), three_ports()));
             until("dev prints its banner", || async { dev.printed().contains("Ctrl-C").then_some(()) }).await;
+        } else if let Some(script) = line.strip_prefix("python3 ") {
+            let mut service = Command::new("python3");
+            service.arg(script).current_dir(self.directory.path()).stderr(Stdio::null());
+            self.serve(service).await;
         } else if let Some(program) = line.strip_prefix(&format!("LISTEN={SERVICE} target/debug/")) {
-            let mut service = tokio::process::Command::from(command(program));
-            service.env("QUORATE_ENDPOINTS", self.dev().endpoints());
+            let mut service = command(program);
+            service.env("QUORATE_ENDPOINTS", self.dev().endpoints()).env("LISTEN", &self.service_address);
             if !is_machine_idle() {
                 service.env("DEADLINE_MS", DEADLINE_MS);
             }
-            service.env("LISTEN", &self.service_address).stdout(Stdio::null()).kill_on_drop(true);
-            self.service = Some(service.spawn().expect("the example can be started"));
-            until("the service listens", || async { TcpStream::connect(&self.service_address).await.ok() }).await;
+            self.serve(service).await;
         } else {
             // The harness builds and finds the programs itself.
             assert!(line.starts_with("cargo build ") || line.starts_with("export PATH="), "cannot follow `{line}`");
         }
+    }
+
+    async fn serve(&mut self, service: Command) {
+        let mut service = tokio::process::Command::from(service);
+        self.service = Some(service.stdout(Stdio::null()).kill_on_drop(true).spawn().expect("the service starts"));
+        until("the service listens", || async { TcpStream::connect(&self.service_address).await.ok() }).await;
     }
 
     /// Runs `line`, and compares its output with `shown`.
@@ -106,12 +121,11 @@ impl Reader {
         let script = line.replace("PID", &pid);
         let differs = |printed: &str| format!("`{line}` printed:\n{printed}\nbut the page shows:\n{shown}");
         // The service may repeat a cached denial for a moment after a policy change, and the HTTP API times out on a
-        // busy machine. The page calls that API only for a denial, so neither answer has charged an export.
+        // busy machine. The page shows a status only where a repeat of the request does no harm.
         let printed = until_ok("the answer is current", || async {
             let printed = self.shell(&script);
-            let is_unexpected = |status| printed.starts_with(status) && !shown.starts_with(status);
-            let timed_out = is_unexpected("HTTP/1.1 503") || is_unexpected("no decision: 503");
-            if is_unexpected("HTTP/1.1 429") || (timed_out && !is_machine_idle()) {
+            let is_unexpected = |status| status_of(&printed) == Some(status) && status_of(shown) != Some(status);
+            if is_unexpected("429") || (is_unexpected("503") && !is_machine_idle()) {
                 Err(differs(&printed))
             } else {
                 Ok(printed)
@@ -125,7 +139,9 @@ impl Reader {
     fn with_test_ports(&self, text: &str) -> String {
         let banner = self.dev().printed();
         let http_api = banner.split_once("/v1/check").and_then(|(before, _)| before.rsplit_once("http://"));
+        let as_python = |address: &str| format!("\"{}", address.replace(':', "\", "));
         let text = text.replace(SERVICE, &self.service_address);
+        let text = text.replace(&as_python(SERVICE), &as_python(&self.service_address));
         text.replace(HTTP_API, http_api.expect("the banner shows the HTTP API").1)
     }
 
@@ -143,13 +159,13 @@ impl Reader {
         end(&mut shell).stdout.replace('\r', "")
     }
 
-    /// Returns the process ID of the node that leads the shard of `{acme}`, once the cluster is healthy.
+    /// Returns the process ID of the node that leads the shard of `alice`, once the cluster is healthy.
     async fn leader_pid(&self) -> String {
         let dev = self.dev();
         until("the shard has a leader", || async {
             let ask = |arguments: &[&str]| Some(dev.quorate(arguments)).filter(|output| output.code == 0);
             let status = ask(&["cluster", "status", "-o", "json"])?.json();
-            let shard = ask(&["peek", "api-address", "{acme}", "-o", "json"])?.json()["receipt"]["shard"].take();
+            let shard = ask(&["peek", "login", "alice", "-o", "json"])?.json()["receipt"]["shard"].take();
             let leader = &status["shards"].as_array()?.iter().find(|group| group["id"] == shard)?["leader"];
             let node = format!("n{} ", leader.as_u64()?);
             let printed = dev.printed();
@@ -159,6 +175,18 @@ impl Reader {
         })
         .await
     }
+}
+
+/// Splits a step of a transcript into its command and its output. A command goes on while a single quote is open.
+fn split_command(step: &str) -> (&str, &str) {
+    let mut ends = step.match_indices('\n').map(|(at, _)| at);
+    let end = ends.find(|at| step[..*at].matches('\'').count().is_multiple_of(2));
+    step.split_at(end.unwrap_or(step.len()))
+}
+
+/// Returns the status of the HTTP response that `output` starts with.
+fn status_of(output: &str) -> Option<&str> {
+    output.trim_start().strip_prefix("HTTP/")?.split(' ').nth(1)
 }
 
 fn is_machine_idle() -> bool {
@@ -203,21 +231,40 @@ async fn readme_commands_get_a_429_and_a_warning_if_unoptimized() {
     }
 }
 
+/// The forfeit that the page on escrow describes. The tag puts both keys on the shard of `alice`.
+const FORFEIT: &str = r#"```toml
+# search.toml
+policy = [{ name = "search", algorithm = "sliding_log", limit = 1000, window = "1h", escrow = "5%" }]
+```
+```console
+$ quorate policy apply -f search.toml
+added  search
+…
+$ for i in 1 2 3 4 5; do quorate check search '{alice}|1' > /dev/null; done; kill -9 PID
+$ quorate explain '{alice}|2' --policy search
+search {alice}|2: would be allowed
+  policy     sliding_log, 1,000 in 1h, escrow 5%
+  remaining  950 of 1,000
+  resets     in …
+  forfeit    after a leader's crash, unused keys of this shard are 50 short
+…
+```"#;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tutorial_commands_print_what_the_page_shows() {
     let (mut reader, page) = (Reader::new(), read("docs/tutorial.md"));
-    let (basics, forfeit) = page.split_once("See what a forfeit costs\n").expect("the page has this heading");
-    reader.follow(basics).await.unwrap_or_else(|difference| panic!("{difference}"));
+    let (set_up, rest) = page.split_once("Get a 429\n").expect("the page has this heading");
+    let (exports, rest) = rest.split_once("Explain a denial\n").expect("the page has this heading");
+    reader.follow(set_up).await.unwrap_or_else(|difference| panic!("{difference}"));
+    // An export can time out on a busy machine. The pause lets a cached denial expire.
+    let attempts = if is_machine_idle() { 1 } else { ATTEMPTS };
+    let undo = "quorate reset export alice && quorate reset export bob && sleep 1";
+    reader.follow_with_retries(exports, attempts, undo).await;
+    reader.follow(rest).await.unwrap_or_else(|difference| panic!("{difference}"));
 
     // A forfeit needs the leader to die within a second of a grant, and a busy machine can miss that. Removing the
     // policy forgets its charges, so each attempt starts fresh.
-    let mut differences = Vec::new();
-    while let Err(difference) = reader.follow(forfeit).await {
-        differences.push(difference);
-        assert!(differences.len() < FORFEIT_ATTEMPTS, "{}", differences.join("\n"));
-        let removed = reader.dev().quorate(&["policy", "rm", "search", "--yes"]);
-        assert_eq!(removed.code, 0, "{removed:?}");
-    }
+    reader.follow_with_retries(FORFEIT, ATTEMPTS, "quorate policy rm search --yes").await;
 }
 
 /// The behavior that the recipe for paid quotas describes without showing it.

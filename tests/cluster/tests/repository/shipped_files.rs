@@ -82,8 +82,9 @@ fn settings_page_matches_the_table() {
 }
 
 #[test]
-fn page_of_combinations_shows_the_table() {
-    assert_generated("docs/combinations.md", &quorate_core::policy::combinations_page());
+fn policies_page_shows_the_table_of_combinations() {
+    let table = quorate_core::policy::combinations_page();
+    assert!(read("docs/policies.md").contains(&table), "docs/policies.md must have this table:\n{table}");
 }
 
 /// Asserts that the file at `path` holds `page`. With `QUORATE_BLESS`, writes it first.

@@ -1,4 +1,4 @@
-//! The corrections that shard versions below 6 can get wrong, as `docs/operations/upgrade.md` lists them.
+//! The corrections that shard versions below 6 can get wrong, as `CHANGELOG.md` lists them.
 //!
 //! Those versions must keep their results, because their replicas may run a released build. Each fault misjudges whether a
 //! charge is void, in one direction. Whether it shows depends on what the shard has stored or swept, which the model does not
