@@ -43,6 +43,11 @@ impl Dev {
         Self::spawn(&binary("quorated"), directory, port, &["--tls", "--http", "0"])
     }
 
+    /// Like [`start`](Self::start), with `--logging-denied-keys`.
+    pub fn start_with_denied_keys(directory: &Path, port: u16) -> Dev {
+        Self::spawn(&binary("quorated"), directory, port, &["--logging-denied-keys", "--http", "0"])
+    }
+
     /// Like [`start`](Self::start), without `--http`.
     pub fn start_with_default_http(directory: &Path, port: u16) -> Dev {
         Self::spawn(&binary("quorated"), directory, port, &[])

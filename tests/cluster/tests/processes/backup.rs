@@ -71,6 +71,7 @@ fn restored_into(cluster: Cluster, file: &Path) -> Cluster {
         let service = cluster.give_directory(node);
         let ended = restore(&cluster, node, file, "the first");
         assert_eq!(ended.code, 0, "{ended:?}");
+        assert!(!ended.stderr.contains("--zones"), "the old nodes had no zones: {ended:?}");
         let made =
             std::fs::metadata(cluster.data_directory(node).join("member")).expect("the restore wrote a member file");
         assert_eq!(made.uid(), service, "files restored by root must belong to the directory's owner");
@@ -270,4 +271,19 @@ async fn policy_options_survive_a_plain_apply_a_backup_and_a_salvage() {
         .await;
         assert_eq!(printed.stdout, policy, "{}", file.display());
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_warns_if_it_drops_the_zones() {
+    let old = Cluster::planned(1).with_flags(&["--zone", "north"]).started();
+    init_cluster(old.endpoints(), Some(1)).await;
+    let directory = tempfile::tempdir().expect("a directory can be made");
+    let file = directory.path().join("cluster.backup");
+    let saved = quorate(&old, &["snapshot", "save", file.to_str().expect("the path is UTF-8")]);
+    assert_eq!(saved.code, 0, "{saved:?}");
+
+    let new = Cluster::planned(1);
+    new.give_directory(0);
+    let ended = restore(&new, 0, &file, "without zones");
+    assert!(ended.code == 0 && ended.stderr.contains("restore again with --zones"), "{ended:?}");
 }

@@ -104,6 +104,28 @@ async fn dev_starts_a_cluster_and_keeps_its_data_across_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dev_keeps_its_record_of_denials_across_restarts() {
+    let (directory, port) = (tempfile::tempdir().expect("a temporary directory"), three_ports());
+    let is_recorded = || {
+        let log = |node| fs::read_to_string(directory.path().join(format!("data/n{node}/quorated.log")));
+        (1..=3).any(|node| log(node).expect("the node has a log").contains(r#"policy="login" key="alice""#))
+    };
+    let mut dev = Dev::start_with_denied_keys(directory.path(), port);
+    dev.answers().await;
+    until("the denial is logged", || async {
+        dev.quorate(&["check", "login", "alice", "--cost", "5"]);
+        is_recorded().then_some(())
+    })
+    .await;
+    dev.signal(Signal::INT);
+    assert_eq!(dev.wait(), Some(0), "{}", dev.printed());
+
+    let dev = Dev::start_with_denied_keys(directory.path(), port);
+    dev.answers().await;
+    assert!(is_recorded());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 async fn dev_restarts_killed_nodes_and_nodes_exit_with_it() {
     let directory = tempfile::tempdir().expect("a temporary directory");

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use clap::Args;
 use quorate_node::{memory, platform};
 use tokio::process::Command;
 use tokio::time::Instant;
@@ -22,6 +23,17 @@ const TAIL_BYTES: usize = 8 << 10;
 /// Minimum delay before restarting a failed node, since it will probably fail the same way again.
 const MIN_FAILURE_DELAY: Duration = Duration::from_secs(1);
 
+/// The arguments of `quorated dev` that say what the nodes log.
+#[derive(Clone, Debug, Args)]
+pub(super) struct LoggingArgs {
+    /// The nodes' log level: error, warn, info, debug, trace, or filter directives
+    #[arg(long, value_name = "TEXT", default_value = "info")]
+    logging_level: String,
+    /// Log the start of each key's run of denials, and append to the logs of earlier runs
+    #[arg(long)]
+    logging_denied_keys: bool,
+}
+
 /// A supervised node process.
 pub(super) struct Child {
     number: u8,
@@ -29,7 +41,7 @@ pub(super) struct Child {
     /// The other nodes' addresses, separated by commas.
     others: String,
     data_dir: PathBuf,
-    logging_level: String,
+    logging: LoggingArgs,
     /// The flags that name the TLS files, if any.
     tls_flags: Vec<(&'static str, PathBuf)>,
     /// The node's `memory.state_bytes`: its share of the machine's memory.
@@ -49,11 +61,12 @@ enum State {
 }
 
 impl Child {
-    /// Starts a node with a fresh log file. If the cluster already exists, the node is started with `--join`.
+    /// Starts a node, with a fresh log file unless that is a record of denials. If the cluster already exists, the node
+    /// is started with `--join`.
     pub(super) fn start(
         directory: &Directory,
         number: u8,
-        logging_level: &str,
+        logging: &LoggingArgs,
         cluster_exists: bool,
         certificates: Option<&Certificates>,
     ) -> Child {
@@ -65,7 +78,7 @@ impl Child {
             address,
             others: others.join(","),
             data_dir: directory.of_node(number),
-            logging_level: logging_level.into(),
+            logging: logging.clone(),
             tls_flags: certificates.map(|certificates| certificates.flags(number)).unwrap_or_default(),
             state_bytes: memory::default_state_bytes(memory::available_bytes()) / u64::from(layout.nodes),
             joins: cluster_exists,
@@ -74,7 +87,9 @@ impl Child {
             state: State::Waiting { until: Instant::now() },
         };
         // Errors are ignored here: the node stays in `Waiting`, so `watch` retries at once and reports them.
-        let _ = rotate_log(&child.log(), 0);
+        if !logging.logging_denied_keys {
+            let _ = rotate_log(&child.log(), 0);
+        }
         let _ = child.spawn();
         child
     }
@@ -141,13 +156,16 @@ impl Child {
             .arg("--data-dir")
             .arg(&self.data_dir)
             .args(["--listen", &self.address])
-            .args(["--logging-level", &self.logging_level])
+            .args(["--logging-level", &self.logging.logging_level])
             .args(["--memory-state-bytes", &self.state_bytes.to_string()])
             .stdin(Stdio::null())
             .stdout(Stdio::from(log.try_clone()?))
             .stderr(Stdio::from(log))
             .process_group(0)
             .kill_on_drop(true);
+        if self.logging.logging_denied_keys {
+            command.arg("--logging-denied-keys");
+        }
         for (flag, file) in &self.tls_flags {
             command.arg(flag).arg(file);
         }
@@ -319,7 +337,7 @@ mod tests {
             address: String::new(),
             others: String::new(),
             data_dir: PathBuf::from(format!("/nowhere/n{number}")),
-            logging_level: String::new(),
+            logging: LoggingArgs { logging_level: String::new(), logging_denied_keys: false },
             tls_flags: Vec::new(),
             state_bytes: 0,
             joins: true,

@@ -37,7 +37,7 @@ use quorate_tls::Tls;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::dev::certificates::Certificates;
-use crate::dev::child::Child;
+use crate::dev::child::{Child, LoggingArgs};
 use crate::dev::directory::{Directory, Layout};
 use crate::dev::error::DevError;
 use crate::owner;
@@ -60,9 +60,8 @@ pub(crate) struct DevArgs {
     /// Number of nodes [default: 3, or the existing cluster's]
     #[arg(long, value_name = "COUNT", value_parser = whole_in(NODES))]
     nodes: Option<u8>,
-    /// The nodes' log level: error, warn, info, debug, trace, or filter directives
-    #[arg(long, value_name = "TEXT", default_value = "info")]
-    logging_level: String,
+    #[command(flatten)]
+    logging: LoggingArgs,
     /// Create certificates in DIR/certs, and require TLS and authentication
     #[arg(long)]
     tls: bool,
@@ -127,7 +126,7 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
     let timekeeper = Admin::new(layout.addresses()).map_err(DevError::Client)?;
     let timekeeper = admin.iter().cloned().fold(timekeeper, Admin::tls);
     let server = listener.map(|listener| http::serve(listener, &layout, certificates.as_ref())).transpose()?;
-    let start = |number| Child::start(&directory, number, &args.logging_level, is_resumed, certificates.as_ref());
+    let start = |number| Child::start(&directory, number, &args.logging, is_resumed, certificates.as_ref());
     let mut children: Vec<Child> = (1..=layout.nodes).map(start).collect();
     let ready = tokio::select! {
         ready = bring_up(&layout, &mut children, is_resumed, admin, &cli) => ready.map(Some),
