@@ -100,6 +100,7 @@ impl Drop for Servers {
 }
 
 /// Asks a running server to stop, and waits up to [`STOP_TIMEOUT`] for its exit.
+#[allow(clippy::disallowed_methods, reason = "a destructor cannot await")]
 fn terminate(child: &mut Child) {
     let is_running = |child: &mut Child| matches!(child.try_wait(), Ok(None));
     if !is_running(child) || signal(Signal::TERM, child.id()).is_err() {
