@@ -199,20 +199,23 @@ impl Room {
 
     /// Returns whether the table certainly has the memory for everything that `entry` can add.
     fn fits(&self, entry: &Entry) -> bool {
-        let mut policies = Vec::new();
+        let (mut policies, mut corrected) = (Vec::new(), 0);
         for command in entry.commands() {
             match command {
                 ShardCommand::Check(check) => policies.extend(check.limits.iter().map(|limit| limit.policy)),
-                ShardCommand::Tick
-                | ShardCommand::Refund { .. }
-                | ShardCommand::Rollback { .. }
-                | ShardCommand::Reset { .. } => {}
+                // After a forfeit, a key without a state lacks units too, so a correction stores it.
+                ShardCommand::Refund { .. } | ShardCommand::Rollback { .. } => {
+                    let ShardCommand::Refund { charges, .. } = command.unwrapped() else { unreachable!("{command:?}") };
+                    corrected += charges.len();
+                }
+                ShardCommand::Reset { .. } => corrected += 1,
+                ShardCommand::Tick => {}
                 ShardCommand::OpenSession | ShardCommand::OpenNextSession | ShardCommand::CloseSession(_) => {}
                 // Other commands may take log bytes under any policy, or change the bounds.
                 _ => return false,
             }
         }
-        policies.iter().all(|policy| self.admits(*policy, policies.len() as u64))
+        policies.iter().all(|policy| self.admits(*policy, (policies.len() + corrected) as u64))
     }
 }
 
@@ -256,7 +259,11 @@ pub fn check_entry(
 ) -> CheckResult {
     let is_table_full = refusals.iter().any(|(_, full)| *full == Full::Table);
     if (is_table_full || after.evicted > before.evicted) && before.fits(entry) {
-        return Err("a key was rejected or evicted although the table had capacity for the whole batch".to_owned());
+        let commands = entry.commands();
+        return Err(format!(
+            "a key was rejected or evicted although the table had capacity for the whole batch: {commands:?} took \
+             {before:?} to {after:?}, and {refusals:?} were refused"
+        ));
     }
     let commands = entry.commands();
     for (at, full) in refusals {

@@ -40,9 +40,12 @@ pub fn check_backups(ops: &[Op], seen: &Observations) -> CheckResult {
 pub fn check(ops: &[Op], logs: &Logs, replays: &BTreeMap<ShardId, Replay>) -> CheckResult {
     for (number, op) in ops.iter().enumerate() {
         let Some(verdict) = op.outcome.verdict() else { continue };
-        for (receipt, _) in verdict.parts() {
-            // In a denied multi-shard check, the client may only have peeked at a leaky bucket.
-            let may_be_peek = !verdict.allowed && spans_shards(&op.call);
+        let is_on_several_shards = verdict.parts().iter().any(|(receipt, _)| receipt.shard != verdict.receipt.shard);
+        for (receipt, limits) in verdict.parts() {
+            // A denied call on several shards may only have peeked: at a leaky bucket, or in its precheck.
+            let is_prechecked = is_on_several_shards && limits.iter().all(|limit| !limit.charged);
+            let may_be_peek = !verdict.allowed
+                && if matches!(op.call, Call::Reserve(_)) { is_prechecked } else { spans_shards(&op.call) };
             check_logged(number, op, receipt, may_be_peek, logs, replays)?;
         }
     }
@@ -73,6 +76,7 @@ fn check_logged(
         (Call::Check(_) | Call::Acquire(_), Some((_, ShardCommand::Check(check)))) => !check.peek || may_be_peek,
         (Call::Peek(_), Some((_, ShardCommand::Check(check)))) => check.peek,
         (Call::Reserve(_), Some((_, ShardCommand::Reserve { .. }))) => true,
+        (Call::Reserve(_), Some((_, ShardCommand::Check(check)))) => check.peek && may_be_peek,
         _ => false,
     };
     if is_same_kind {
