@@ -203,7 +203,12 @@ impl Fault {
 
     /// Returns whether only the theme `service` produces the event.
     pub fn needs_service(self) -> bool {
-        self >= Fault::OrderPlaced
+        (Fault::OrderPlaced..Fault::CommandAccepted).contains(&self)
+    }
+
+    /// Returns whether only the theme `commands` produces the event.
+    pub fn needs_commands(self) -> bool {
+        self >= Fault::CommandAccepted
     }
 }
 

@@ -42,7 +42,8 @@ impl Summary {
                 self.decisions / self.seeds
             ));
         }
-        shortfalls.extend(self.missing(|fault| !fault.needs_credits() && !fault.needs_service()));
+        shortfalls
+            .extend(self.missing(|fault| !(fault.needs_credits() || fault.needs_service() || fault.needs_commands())));
         shortfalls
     }
 
