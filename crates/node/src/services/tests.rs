@@ -233,7 +233,7 @@ async fn invalid_frames_get_specific_errors_and_the_stream_continues() {
         (
             v1::Frame { policy_version: 5, policies: vec![2], ..good.clone() },
             ErrorCode::PoliciesBehind,
-            "but the frame uses v5",
+            "but the client uses v5",
         ),
         (
             frame(&head(1), (0..1025).map(|i| format!("{{{}}}{i}", key().next().unwrap()))),
