@@ -105,7 +105,8 @@ class Line {
    */
   share({ limits, content }, poll) {
     const { decision } = poll;
-    if (decision.allowed || decision.degraded || shortfalls(limits, decision).some(({ units }) => units <= 0)) return;
+    if (decision.allowed || decision.degraded || decision.replayed) return;
+    if (shortfalls(limits, decision).some(({ units }) => units <= 0)) return;
     this.#lastDenial = { poll, content, at: performance.now() };
   }
 

@@ -15,6 +15,7 @@ const { QuorateError } = require("../error.js");
 const { Identity } = require("../identity.js");
 const { flag } = require("../options.js");
 const { sleep, within } = require("../time.js");
+const { limitName } = require("./units.js");
 
 const DEFAULT_WAIT_MS = 10_000;
 const OUTAGE_PAUSE_MS = 100;
@@ -37,6 +38,16 @@ function deniedAsLate(grant, leftMs) {
   });
   const headers = { ...grant.headers, "retry-after": String(Math.ceil(retryAfterMs / 1000)) };
   return { allowed: false, degraded, decidedBy, limit, remaining, used, resetAfterMs, retryAfterMs, limits, headers };
+}
+
+/**
+ * Returns whether `denial` has an answer for each of `limits`, and has left none of them charged.
+ * @param {readonly Api.Limit[]} limits
+ * @param {Api.Decision} denial
+ * @returns {boolean}
+ */
+function isRolledBack(limits, denial) {
+  return denial.limits.length >= new Set(limits.map(limitName)).size && !denial.limits.some((one) => one.charged);
 }
 
 class Wait {
@@ -137,6 +148,8 @@ class Wait {
         this.mayReplay = false;
         return result;
       }
+      // Only a repeat of this ID would finish an interrupted rollback.
+      if (result && !isRolledBack(this.limits, result)) return result;
       this.#identity = await this.#identity?.successor();
     }
   }

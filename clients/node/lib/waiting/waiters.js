@@ -177,7 +177,9 @@ class Waiters {
     const tooLong = decision.degraded ? [] : shortfalls(wait.limits, decision).filter(({ ms }) => ms === Infinity || ms > wait.leftMs);
     if (tooLong.length > 0 && !wait.waitsForSettlements) return decision;
     // The reservations of calls that have passed a waiter must not bring it back in front of the next ones.
-    const isAside = tooLong.some(({ name, units }) => line.isAside(waiter) || units <= 0 || units > this.holds.units(name, askedAt));
+    const lacksHolds = tooLong.some(({ name, units }) => line.isAside(waiter) || units <= 0 || units > this.holds.units(name, askedAt));
+    // The call waits for the rollback of a replayed denial, and must not hold up others meanwhile.
+    const isAside = lacksHolds || decision.replayed === true;
     line.join(waiter, isAside);
     return isAside ? POLL_INTERVAL_MS : Math.min(decision.retryAfterMs ?? Infinity, POLL_INTERVAL_MS);
   }

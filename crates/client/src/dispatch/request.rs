@@ -72,7 +72,8 @@ impl Request {
             Ok(decision) if decision.allowed => {
                 self.id.charges_if_refunded && decision.ended.as_ref().is_some_and(Ended::is_refunded_in_full)
             }
-            Ok(denial) => self.id.skips_denials && denial.replayed,
+            // Only a repeat of this ID would finish an interrupted rollback.
+            Ok(denial) => self.id.skips_denials && denial.replayed && !self.may_hold(result),
             Err(error) => error.kind() == ErrorKind::Superseded && self.id.caller != CallerKind::Gateway,
         }
     }

@@ -34,7 +34,7 @@ use crate::types::decision::Decision;
 pub(crate) enum Prospect {
     /// Its limits recover in time, or others hold units that they are going to return.
     Expected,
-    /// It needs the settlement of a reservation that may not exist.
+    /// It needs the settlement of a reservation that may not exist, or a rollback that may never finish.
     Speculative,
 }
 

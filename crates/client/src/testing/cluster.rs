@@ -28,7 +28,7 @@ use crate::time::to_micros;
 /// Clones refer to the same cluster. The cluster must be created, and its clients used, inside a tokio runtime.
 #[derive(Clone)]
 pub struct FakeCluster {
-    nodes: Nodes,
+    pub(super) nodes: Nodes,
     discards_credits: bool,
 }
 

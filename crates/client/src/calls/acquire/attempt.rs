@@ -53,8 +53,8 @@ impl<'a> Acquire<'a> {
             id.is_retry |= error.may_have_charged();
             sleep(caps::ACQUIRE_POLL_INTERVAL).await;
         };
-        // After a fallback's denial, the attempt may still be granted.
-        self.may_be_repeat = decision.cause.is_some() && self.has_callers_id();
+        // After a fallback's denial, the attempt may still be granted. A replayed denial has a rollback to finish.
+        self.may_be_repeat = (decision.cause.is_some() || decision.replayed) && self.has_callers_id();
         Ok(decision)
     }
 

@@ -29,9 +29,11 @@ impl Acquire<'_> {
         };
         let left = until.saturating_duration_since(Instant::now());
         let recovery = |limit: &LimitDecision| self.recovery(limit, retry_after);
+        // The call waits for the rollback of a replayed denial, and must not hold up others meanwhile.
+        let best = if denial.replayed { Prospect::Speculative } else { Prospect::Expected };
         let worst = denying(denial)
             .filter(|limit| recovery(limit) > left)
-            .try_fold(Prospect::Expected, |worst, limit| Some(worst.max(self.early_release(limit)?)));
+            .try_fold(best, |worst, limit| Some(worst.max(self.early_release(limit)?)));
         if left.is_zero() || worst.is_none() {
             let needed = denying(denial).map(recovery).fold(retry_after, Duration::max);
             denial.retry_after = denial.retry_after.and(Some(needed));

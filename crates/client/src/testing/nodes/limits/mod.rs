@@ -7,6 +7,8 @@ mod charges;
 mod corrections;
 mod holders;
 mod records;
+#[cfg(test)]
+mod tests;
 
 use prost::Message;
 use quorate_core::{Answer, CommandResult, Micros, Refusal, ShardCommand, ShardId};

@@ -1,0 +1,35 @@
+//! Tests the client against stored answers that only an outage leaves behind.
+
+use std::time::Duration;
+
+use crate::testing::FakeCluster;
+use crate::{RequestId, limit};
+
+const POLICY: &str = "[[policy]]\nname = \"p\"\nalgorithm = \"sliding_log\"\nlimit = 1\nwindow = \"2s\"\n";
+const SECOND: Duration = Duration::from_secs(1);
+
+#[tokio::test(start_paused = true)]
+async fn waiting_call_stays_with_its_id_until_every_shard_has_answered() {
+    let cluster = FakeCluster::builder().toml(POLICY).follow_tokio_time().build().unwrap();
+    // From version 7 on, the fake would itself move on from any denial.
+    cluster.announce_version(6);
+    let client = cluster.connect().await.unwrap();
+    let other = (0..).map(|number| format!("k{number}")).find(|key| !cluster.on_one_shard("k", key)).unwrap();
+    let acquire = async |id: RequestId| {
+        let call = client.acquire_all([limit("p", "k"), limit("p", &*other)]).deadline(5 * SECOND);
+        call.request_id(id).await.unwrap().allowed
+    };
+    assert!(client.check("p", "k").await.unwrap().allowed);
+    let _ = tokio::time::timeout(SECOND, acquire(RequestId::new("order").retry(true))).await;
+
+    // A denial leaves out the part whose shard has not answered.
+    let part = {
+        let mut state = cluster.nodes.lock();
+        let parts = &mut state.records.charges.last_mut().unwrap().parts;
+        parts.remove(parts.iter().position(|part| part.decision.allowed).unwrap())
+    };
+    assert!(!acquire("order".into()).await);
+    cluster.nodes.lock().records.charges.last_mut().unwrap().parts.push(part);
+    assert!(acquire("order".into()).await);
+    assert_eq!(cluster.remaining("p", &other), Some(0));
+}
