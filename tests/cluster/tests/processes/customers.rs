@@ -1,11 +1,14 @@
 //! Syncing subscriptions and erasing keys on real processes.
 
 use std::cell::Cell;
+use std::collections::HashMap;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures::TryFutureExt as _;
 use futures::future::join_all;
 use quorate_client::admin::{Admin, AuditQuery, CreditChange};
 use quorate_client::{Client, Error, ErrorKind, PlanSync};
+use quorate_core::{Anchor, ChangeTime, NextPlan, Subscription};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::health::{agree, healthy};
 use quorate_tests::harness::operator::apply;
@@ -104,4 +107,47 @@ async fn syncs_converge_across_a_failover_and_an_erasure_after_a_split_leaves_no
     Box::pin(create_customer(&cluster, &admin)).await;
     Box::pin(assert_erasure_leaves_no_text(&cluster, &admin)).await;
     agree(&admin).await;
+}
+
+const DAILY: &str = r#"
+policy = [{ name = "daily", algorithm = "fixed_window", limit = 5, calendar = "day" }]
+plan = [{ name = "basic", limits.daily.limit = 10 }, { name = "pro", limits.daily.limit = 20 }]
+"#;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sync_that_commits_after_its_period_has_ended_reports_the_next_end() {
+    let cluster = Cluster::start(3);
+    let admin = cluster.init(Some(1)).await;
+    apply(&admin, DAILY).await;
+    let now = || UNIX_EPOCH.elapsed().expect("the clock is set");
+    let end = Duration::from_secs(now().as_secs() + 2);
+    let downgrade = NextPlan::new(Some("basic"), ChangeTime::PeriodEnd);
+    let sync = PlanSync::new(Some("pro")).with_anchor(Anchor::new(end.as_secs() as i64, true)).with_next(downgrade);
+    tokio::time::sleep(end.saturating_sub(now() + Duration::from_millis(200))).await;
+
+    let handler = async |number: u32| {
+        let is_past_end = |it: &Subscription| it.scheduled.as_ref().is_some_and(|it| it.at.0 > end.as_micros() as i64);
+        let mut answers = Vec::new();
+        while !answers.last().is_some_and(is_past_end) {
+            let key = format!("{number}-{}", answers.len());
+            answers.push(admin.plan_sync(&key, sync.clone()).await.expect("the key is synced").current);
+        }
+        answers
+    };
+    let answers = join_all((0..8).map(handler)).await;
+    let answers: HashMap<_, _> = answers.iter().flatten().map(|answer| (&*answer.key, answer)).collect();
+
+    let (mut page, mut scheduled) = (None, 0);
+    loop {
+        let listed = admin.plan_subscriptions(Some("pro"), page.as_deref()).await.expect("the keys are listed");
+        for stored in listed.items.iter().filter(|stored| stored.scheduled.is_some()) {
+            assert_eq!(answers[&*stored.key], stored);
+            scheduled += 1;
+        }
+        page = listed.next;
+        if page.is_none() {
+            break;
+        }
+    }
+    assert!(scheduled >= 8, "{scheduled}");
 }

@@ -155,13 +155,14 @@ impl ShardLeader<'_> {
                 })
             };
             let was_scheduled = result.previous.as_ref().is_some_and(|previous| previous.scheduled.is_some());
+            let depends_on_time = was_scheduled || command.change().has_options() || command.as_sync().is_some();
             match answer {
                 Some(Answer::Refused(refusal)) if !result.ignored => *outcome = Err(refusal_to_wire(&refusal)),
                 None | Some(Answer::Refused(_)) => {
                     result.current = committed()?;
                     result.previous.clone_from(&result.current);
                 }
-                Some(_) if command.change().has_options() || was_scheduled => result.current = committed()?,
+                Some(_) if depends_on_time => result.current = committed()?,
                 Some(_) => {}
             }
         }
