@@ -16,7 +16,7 @@
 //! - If they do not, because a node was removed or its memory was lowered, a bound keeps what it holds and a little for
 //!   small owners.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{Bounds, Budget, NodeId, Resize, ShardId, ShardVersion};
 use quorate_proto::v1;
@@ -49,21 +49,30 @@ pub(crate) enum Eviction {
 ///
 /// A node that is down keeps the size that it last reported. If it has not reported in this term, it gets the size that
 /// its shards' bounds add up to, because the previous leader made those fit.
+///
+/// Such an *implied* size may be far too small, because other nodes may have limited those bounds. So it only keeps their sum
+/// from growing. If it took memory from them, the next leader would imply a still smaller size.
 #[derive(Debug, Default)]
 pub(crate) struct NodeSizes {
     term: u64,
     bytes: BTreeMap<NodeId, u64>,
+    implied: BTreeSet<NodeId>,
 }
 
 impl NodeSizes {
     fn observe(&mut self, planner: &Planner<'_>) {
         // A node may have changed its size under another leader.
         let term = planner.status.control.as_ref().map_or(self.term, |control| control.term);
-        let size = |node: &NodeId| {
-            let known = if term == self.term { self.bytes.get(node).copied() } else { None };
-            Some((*node, planner.reported_bytes(*node).or(known).or_else(|| planner.implied_bytes(*node))?))
-        };
-        *self = NodeSizes { term, bytes: planner.state.nodes.keys().filter_map(size).collect() };
+        let mut sizes = NodeSizes { term, ..NodeSizes::default() };
+        for node in planner.state.nodes.keys() {
+            let (reported, last) = (planner.reported_bytes(*node), self.bytes.get(node).filter(|_| term == self.term));
+            let Some(bytes) = reported.or(last.copied()).or_else(|| planner.implied_bytes(*node)) else { continue };
+            sizes.bytes.insert(*node, bytes);
+            if reported.is_none() && (last.is_none() || self.implied.contains(node)) {
+                sizes.implied.insert(*node);
+            }
+        }
+        *self = sizes;
     }
 }
 
@@ -84,6 +93,8 @@ struct Demand {
     need: u64,
     bound: u64,
     base: u64,
+    /// The bytes that the base would add if no size were implied. Only the nodes of known size keep them.
+    reserve: u64,
     minimum: u64,
     weight: u64,
     /// The bytes held beyond the bound.
@@ -119,6 +130,11 @@ impl Demand {
         Demand { shortfall, reclaimable: self.base.saturating_sub(entitlement).min(step), ..self }
     }
 
+    /// Reserves as much of the current bound as the minimum of `share` would.
+    fn with_reserve(self, share: u64) -> Demand {
+        Demand { reserve: self.bound.min(self.need + share / MINIMUM_PARTS).saturating_sub(self.base), ..self }
+    }
+
     /// Returns whether a change to `target` is a step of an eviction that should not wait, however small it is.
     fn is_urgent(&self, target: u64, is_overcommitted: bool) -> bool {
         let gains = self.shortfall > self.minimum / 3 && target > self.bound + KEY_BYTES;
@@ -138,27 +154,36 @@ impl Demand {
 struct Pool {
     /// The bytes that the plan can divide.
     bytes: u64,
+    is_implied: bool,
     held: u64,
     bounds: u64,
     bases: u64,
     weights: u64,
     shortfalls: u64,
     reclaimable: u64,
+    /// The cuts that the offers would make, and the increases that all nodes of a shard accept.
+    cuts: u64,
+    increases: u64,
 }
 
 impl Pool {
+    fn base(&self, demand: &Demand) -> u64 {
+        demand.base + if self.is_implied { 0 } else { demand.reserve }
+    }
+
     fn add(&mut self, demand: &Demand) {
         self.bytes = self.bytes.saturating_sub(demand.excess);
         self.held += demand.held;
         self.bounds += demand.bound;
-        self.bases += demand.base;
+        self.bases += self.base(demand);
         self.weights += demand.weight;
         self.shortfalls += demand.shortfall;
         self.reclaimable += demand.reclaimable;
     }
 
     fn offer(&self, demand: &Demand) -> u64 {
-        let Demand { exempt, held, base, minimum, weight, shortfall, reclaimable, .. } = *demand;
+        let Demand { exempt, held, minimum, weight, shortfall, reclaimable, .. } = *demand;
+        let base = self.base(demand);
         let least = base - reclaimable;
         if let Some(available) = self.bytes.checked_sub(self.bases - self.reclaimable) {
             // Entitlements come before unenforced keys, and those before the headroom of all budgets.
@@ -173,6 +198,16 @@ impl Pool {
         let unused = scale(base - held, self.bytes.saturating_sub(self.held), self.bases - self.held);
         // A shard refuses a cut that leaves half as much.
         least.min(held + unused.max(minimum / 2).max((exempt + held) / 16))
+    }
+
+    /// Like [`offer`](Self::offer), but a pool of implied size cuts no more than the increases need.
+    fn final_offer(&self, demand: &Demand) -> u64 {
+        let offer = self.offer(demand);
+        if !self.is_implied {
+            return offer;
+        }
+        let needed = (self.bounds + self.increases).saturating_sub(self.bytes);
+        offer + scale(demand.bound.saturating_sub(offer), self.cuts.saturating_sub(needed), self.cuts)
     }
 }
 
@@ -249,15 +284,19 @@ pub(crate) fn next(
     let state_bytes = |node: &NodeId| known.bytes.get(node).copied().unwrap_or_else(|| planner.state_bytes(*node));
     let sizes: BTreeMap<NodeId, (u64, u64)> =
         state.nodes.keys().map(|node| (*node, (state_bytes(node), weight_on(state, *node)))).collect();
-    let empty =
-        |(node, (bytes, _)): (&NodeId, &(u64, u64))| (*node, Pool { bytes: pool_bytes(*bytes), ..Pool::default() });
+    let empty = |(node, (bytes, _)): (&NodeId, &(u64, u64))| {
+        (*node, Pool { bytes: pool_bytes(*bytes), is_implied: known.implied.contains(node), ..Pool::default() })
+    };
     let mut pools: BTreeMap<NodeId, Pool> = sizes.iter().map(empty).collect();
     let mut planned = Vec::new();
     for shard in &state.shards {
-        let shares = shard.holders().filter_map(|node| sizes.get(&node));
-        let share = shares.map(|(bytes, whole)| scale(*bytes, shard.weight(), *whole)).min().unwrap_or_default();
+        let share_on = |node| sizes.get(&node).map(|(bytes, whole)| scale(*bytes, shard.weight(), *whole));
+        let share = shard.holders().filter_map(share_on).min().unwrap_or_default();
+        let known_share = shard.holders().filter(|node| !known.implied.contains(node)).filter_map(share_on).min();
         let report = planner.budgets_of(shard);
-        let demands = report.map(|report| demands_of(state, report, share, eviction));
+        let demands = report.map(|report| {
+            demands_of(state, report, share, eviction).map(|demand| demand.with_reserve(known_share.unwrap_or(share)))
+        });
         // Only a leader can change bounds, and the child of a pending split reports none.
         let can_change = planner.leader(shard.id).is_some() && !state.splits.is_splitting(shard.id);
         for node in shard.holders() {
@@ -278,6 +317,16 @@ pub(crate) fn next(
             planned.push((shard, report, demands));
         }
     }
+    for (shard, _, demands) in &planned {
+        for demand in demands {
+            let lowest = shard.holders().map(|node| pools[&node].offer(demand)).min().unwrap_or_default();
+            for node in shard.holders() {
+                let pool = pools.entry(node).or_default();
+                pool.cuts += demand.bound.saturating_sub(pool.offer(demand));
+                pool.increases += lowest.saturating_sub(demand.bound);
+            }
+        }
+    }
     let (mut changes, mut is_due) = (Vec::new(), false);
     for (shard, report, demands) in planned {
         let own_pools = || shard.holders().map(|node| &pools[&node]);
@@ -285,7 +334,7 @@ pub(crate) fn next(
         let can_reclaim = own_pools().any(|pool| pool.reclaimable > 0);
         let bounds = Budget::ALL.map(|budget| {
             let demand = &demands[budget as usize];
-            let offer = own_pools().map(|pool| pool.offer(demand)).min().unwrap_or(demand.bound);
+            let offer = own_pools().map(|pool| pool.final_offer(demand)).min().unwrap_or(demand.bound);
             let bytes = (demand.exempt + offer).min(cap(state, budget) * unit(budget));
             let target = bytes.saturating_sub(demand.exempt);
             // Only a bound at the cap leads to a split.

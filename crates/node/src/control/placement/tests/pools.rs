@@ -191,6 +191,28 @@ fn node_that_is_down_limits_its_shards_under_any_control_leader() {
 }
 
 #[test]
+fn quiet_shards_of_a_node_that_is_down_keep_their_minimum_beside_a_flood() {
+    for state_bytes in [96 * MIB, 1024 * MIB] {
+        let mut pooled = Pooled { cluster: model(3, 4), ..Pooled::new(state_bytes) };
+        pooled.cluster.settle();
+        pooled.plan();
+        pooled.flood(Budget::Keys, 1);
+        let flooded = &pooled.cluster.state.shards[0];
+        let down = (1..=4).map(NodeId).find(|node| !flooded.replicas.contains(node)).unwrap();
+        pooled.cluster.kill(down);
+        for term in 2..12 {
+            pooled.term = term;
+            pooled.flood(Budget::Keys, 1);
+            let minimum = state_bytes / 3 / 32;
+            for [keys, others @ ..] in &pooled.budgets[1..] {
+                let least = others.iter().map(|it| it.bound).fold(75 * (keys.bound + 1), u64::min);
+                assert!(least >= minimum, "term {term}: {least} of {minimum} bytes");
+            }
+        }
+    }
+}
+
+#[test]
 fn size_from_an_earlier_term_is_not_trusted() {
     let sizes = Pooled::new(128 * MIB).sizes;
     let mut pooled = Pooled { sizes, term: 3, ..Pooled::new(48 * MIB) };
