@@ -83,8 +83,9 @@ fn settings_page_matches_the_table() {
 
 #[test]
 fn policies_page_shows_the_table_of_combinations() {
-    let table = quorate_core::policy::combinations_page();
-    assert!(read("docs/policies.md").contains(&table), "docs/policies.md must have this table:\n{table}");
+    let page = quorate_core::policy::combinations_page();
+    let table = page.split("\n\n").find(|part| part.starts_with('|')).expect("the page has a table");
+    assert!(read("docs/policies.md").contains(table), "docs/policies.md must have this table:\n{table}");
 }
 
 /// Asserts that the file at `path` holds `page`. With `QUORATE_BLESS`, writes it first.

@@ -1,4 +1,4 @@
-//! Renders the table for `docs/policies.md`. A test of the repository keeps that page current.
+//! Renders the rules as a page. A test of the repository keeps its table current in `docs/policies.md`.
 
 use super::{ALGORITHMS, RESTRICTED, RULES, Rule, Setting};
 
@@ -12,11 +12,22 @@ fn matrix_row(setting: &Setting) -> String {
     format!("| `{}` | {} | {} |\n", setting.label, cells.join(" | "), excluded.collect::<Vec<_>>().join(", "))
 }
 
-/// Returns the table in Markdown. Not part of the stable API.
+/// Returns the page. Not part of the stable API.
 #[doc(hidden)]
 pub fn combinations_page() -> String {
+    let (mut errors, mut warnings) = (String::new(), String::new());
+    for (_, rule) in RULES {
+        match rule {
+            Rule::Excludes(_) => {}
+            Rule::Error(_, text) => errors += &format!("- {text}\n"),
+            Rule::Warning(_, text) => warnings += &format!("- {text}\n"),
+        }
+    }
     format!(
-        "| setting | `{}` | excludes |\n|---|{}---|\n{}",
+        "# Combining settings\n\n<!-- Generated from crates/core/src/policy/compatibility.rs. -->\n\n\
+         These [settings of a policy](policies.md) work only with some algorithms.\n\n\
+         | setting | `{}` | excludes |\n|---|{}---|\n{}\n## Further errors\n\n{errors}\n## Warnings\n\n\
+         `quorate policy apply` accepts these combinations with a warning.\n\n{warnings}",
         ALGORITHMS.join("` | `"),
         "---|".repeat(ALGORITHMS.len()),
         RESTRICTED.iter().map(matrix_row).collect::<String>(),
