@@ -198,12 +198,11 @@ impl Room {
     }
 
     /// Returns whether the table certainly has the memory for everything that `entry` can add.
-    fn fits(&self, entry: &Entry) -> bool {
+    fn fits(&self, entry: &Entry, has_forfeited: bool) -> bool {
         let (mut policies, mut corrected) = (Vec::new(), 0);
         for command in entry.commands() {
             match command {
                 ShardCommand::Check(check) => policies.extend(check.limits.iter().map(|limit| limit.policy)),
-                // After a forfeit, a key without a state lacks units too, so a correction stores it.
                 ShardCommand::Refund { .. } | ShardCommand::Rollback { .. } => {
                     let ShardCommand::Refund { charges, .. } = command.unwrapped() else { unreachable!("{command:?}") };
                     corrected += charges.len();
@@ -215,7 +214,9 @@ impl Room {
                 _ => return false,
             }
         }
-        policies.iter().all(|policy| self.admits(*policy, (policies.len() + corrected) as u64))
+        // After a forfeit, a key without a state lacks units too, so a correction stores it.
+        let added = policies.len() + if has_forfeited { corrected } else { 0 };
+        policies.iter().all(|policy| self.admits(*policy, added as u64))
     }
 }
 
@@ -256,9 +257,10 @@ pub fn check_entry(
     entry: &Entry,
     applied: &Applied,
     refusals: &[(Position, Full)],
+    has_forfeited: bool,
 ) -> CheckResult {
     let is_table_full = refusals.iter().any(|(_, full)| *full == Full::Table);
-    if (is_table_full || after.evicted > before.evicted) && before.fits(entry) {
+    if (is_table_full || after.evicted > before.evicted) && before.fits(entry, has_forfeited) {
         let commands = entry.commands();
         return Err(format!(
             "a key was rejected or evicted although the table had capacity for the whole batch: {commands:?} took \
@@ -345,13 +347,14 @@ mod tests {
 
     #[test]
     fn batch_fits_only_if_capacity_is_certain() {
-        let fits = |keys, commands: &[ShardCommand]| Room::of(&filled(keys)).fits(&entry(commands));
+        let fits = |keys, commands: &[ShardCommand]| Room::of(&filled(keys)).fits(&entry(commands), false);
         assert!(fits(3, &[check(1, 3)]));
         assert!(!fits(2, &[check(1, 3)]) && !fits(3, &[check(1, 3), check(1, 4)]));
         assert!(!fits(3, &[ShardCommand::Bounds(Bounds::default()), check(1, 3)]), "new bounds may lower the capacity");
         let mut room = Room::of(&filled(3));
         room.totals.insert(Budget::LogBytes, (0, SLACK_BYTES - 1));
-        assert!(room.fits(&entry(&[check(1, 3)])) && !room.fits(&entry(&[check(2, 3)])), "a log needs bytes too");
+        let fits = |policy| room.fits(&entry(&[check(policy, 3)]), false);
+        assert!(fits(1) && !fits(2), "a log needs bytes too");
     }
 
     #[test]
@@ -363,7 +366,7 @@ mod tests {
             room
         };
         let grows = |from, to, others| {
-            check_entry(&room(from, others), &room(to, others), &entry(&[check(1, 3)]), &Applied::default(), &[])
+            check_entry(&room(from, others), &room(to, others), &entry(&[check(1, 3)]), &Applied::default(), &[], false)
                 .is_ok()
         };
         assert!(grows(79, 80, 0) && !grows(80, 81, 0));

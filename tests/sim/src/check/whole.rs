@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{
-    Answer, Applied, Digest, Index, Position, Refusal, Revision, Shard, ShardCommand, ShardId, Term, caps, reasons,
+    Answer, Applied, Digest, Index, Position, Refusal, Revision, Shard, ShardCommand, ShardEntry, ShardId, Term, caps,
+    reasons,
 };
 
 use super::capacity::{self, BoundsCheck, DenialQuota, Room};
@@ -91,10 +92,11 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
         spent_while_full: 0,
     };
     let (mut keys, mut bounds, mut quota) = (BTreeSet::new(), BoundsCheck::default(), DenialQuota::default());
-    let mut cut = None;
+    let (mut cut, mut has_forfeited) = (None, false);
     let last = log.iter().rfind(|(_, entry)| entry.proposal.is_some()).map(|(index, _)| index);
     for (index, entry) in log {
         if let Some(proposal) = &entry.proposal {
+            has_forfeited |= matches!(proposal, ShardEntry::Forfeit { .. });
             let capacity = *shard.bounds();
             let before = (capacity.keys < caps::KEYS).then(|| Room::of(&shard));
             let tracer = losses::Tracer::new(&shard, *index, entry, &mut keys, cut == Some(Cut::Fixed));
@@ -132,8 +134,9 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
                 found = found.and_then(|()| shard.verify().map_err(|error| error.to_string()));
             }
             if let Some(before) = before {
-                found =
-                    found.and_then(|()| capacity::check_entry(&before, &Room::of(&shard), entry, &applied, &refusals));
+                let after = Room::of(&shard);
+                found = found
+                    .and_then(|()| capacity::check_entry(&before, &after, entry, &applied, &refusals, has_forfeited));
             }
             if let Some(tracer) = tracer {
                 found = found.and(tracer.find(&applied, &mut whole.losses));
