@@ -23,7 +23,8 @@ impl Checkout {
         checkout.write("bin/just", JUST);
         checkout.write("bin/failing", "");
         checkout.write(".gitignore", "bin\ntarget\n");
-        for page in ["README", "docs/tutorial", "docs/recipes/paid-quotas", "docs/recipes/prepaid-credits"] {
+        let recipes = ["docs/recipes/paid-quotas", "docs/recipes/prepaid-credits", "examples/paid-quotas/README"];
+        for page in ["README", "docs/tutorial"].into_iter().chain(recipes) {
             checkout.write(&format!("{page}.md"), "Run this.\n\n```sh\nquorate status\n```\n");
         }
         checkout.write("crates/node/lib.rs", "");
@@ -98,18 +99,22 @@ fn result_is_valid_until_a_file_that_its_step_tests_changes() {
 #[test]
 fn simulation_resumes_with_its_failed_batch_and_repeats_its_seeds_after_a_fix() {
     let checkout = Checkout::new();
-    let batches = ["sim --from 1000 --seeds 200 --theme sick", "sim --from 1200 --seeds 100 --theme sick"];
-    checkout.write("bin/failing", batches[1]);
+    let batches = [(1000, " --partial"), (1100, " --partial"), (1200, "")].map(|(first, partial)| {
+        format!("sim --from {first} --seeds 100 --theme sick --totals target/release-check/sick.totals{partial}")
+    });
+    checkout.write("bin/failing", &batches[2]);
     assert_eq!(checkout.run("1000", &["sick"]).status.code(), Some(1));
     assert_eq!(checkout.take_calls(), batches);
 
     assert_eq!(checkout.run("", &["sick"]).status.code(), Some(1));
-    assert_eq!(checkout.take_calls(), batches[1..]);
+    assert_eq!(checkout.take_calls(), batches[2..]);
     assert_eq!(checkout.results(["sick"]), ["FAILED"]);
 
     checkout.write("bin/failing", "");
     checkout.write("crates/node/lib.rs", "mod fix;");
+    checkout.write("target/release-check/sick.totals", "those of the old code");
     assert!(checkout.run("", &["sick"]).status.success());
+    assert!(!checkout.0.path().join("target/release-check/sick.totals").exists());
     assert_eq!(checkout.take_calls(), batches);
 
     assert!(checkout.run("", &["sick"]).status.success());

@@ -4,6 +4,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::common::coverage::{Coverage, Fault};
 use crate::schedule::options::Options;
 use crate::world::RunResult;
@@ -14,7 +16,7 @@ const MIN_DECISIONS_PER_SEED: u64 = 1_000;
 pub const NONDETERMINISM: &str = "nondeterminism: two runs of the same seed produced different traces";
 
 /// The totals of a batch of seeds.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     /// The number of seeds that were run.
     pub seeds: u64,
@@ -120,16 +122,21 @@ pub fn run_batch(
 }
 
 impl Summary {
+    /// Adds the totals of another batch.
+    pub fn merge(&mut self, other: Summary) {
+        self.seeds += other.seeds;
+        self.repeated += other.repeated;
+        self.decisions += other.decisions;
+        self.simulated += other.simulated;
+        self.cpu += other.cpu;
+        self.coverage.merge(&other.coverage);
+        self.failed.extend(other.failed);
+    }
+
     fn add(&mut self, result: RunResult) {
-        self.seeds += 1;
-        self.repeated += u64::from(result.hash.is_some());
-        self.decisions += result.decisions;
-        self.simulated += result.simulated;
-        self.cpu += result.cpu;
-        self.coverage.merge(&result.coverage);
-        if !result.violations.is_empty() {
-            self.failed.push((result.seed, result.violations));
-        }
+        let RunResult { seed, decisions, simulated, cpu, coverage, violations, hash, .. } = result;
+        let failed = if violations.is_empty() { Vec::new() } else { vec![(seed, violations)] };
+        self.merge(Summary { seeds: 1, repeated: hash.is_some().into(), decisions, simulated, cpu, coverage, failed });
     }
 }
 

@@ -1,6 +1,7 @@
 //! The command-line arguments.
 
 use std::num::NonZeroUsize;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{CommandFactory as _, Parser};
@@ -31,6 +32,12 @@ pub(crate) struct Args {
     /// First seed to run
     #[arg(long, default_value_t = 1)]
     pub(crate) from: u64,
+    /// Add the totals of earlier batches in this file to the summary, and store the sum there if the batch passes
+    #[arg(long, value_name = "FILE", conflicts_with = "seed")]
+    pub(crate) totals: Option<PathBuf>,
+    /// Leave the check of the fault coverage to a later batch
+    #[arg(long, requires = "totals")]
+    pub(crate) partial: bool,
     /// Number of seeds to run in parallel [default: one per core]
     #[arg(long)]
     threads: Option<NonZeroUsize>,

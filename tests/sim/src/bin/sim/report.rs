@@ -55,7 +55,7 @@ pub(crate) fn print_summary(summary: &Summary, shortfalls: Option<Vec<String>>) 
     }
     if shortfalls.is_none() {
         println!(
-            "fault coverage was not checked: that needs {COVERAGE_SEEDS} seeds, no interruption, and no option that narrows the runs"
+            "fault coverage was not checked: that needs {COVERAGE_SEEDS} seeds, no interruption, no `--partial`, and no option that narrows the runs"
         );
     }
     let shortfalls = shortfalls.unwrap_or_default();

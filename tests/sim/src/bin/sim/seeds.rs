@@ -1,5 +1,6 @@
 //! Runs a batch of seeds without a planted fault.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anstream::eprintln;
@@ -10,7 +11,7 @@ use quorate_sim::schedule::theme::Theme;
 use quorate_sim::world::RunResult;
 use tokio::time::Instant;
 
-use crate::args::{Args, DEFAULT_SEEDS};
+use crate::args::{Args, DEFAULT_SEEDS, usage_error};
 use crate::child::run_in_child;
 use crate::interrupt::is_interrupted;
 use crate::report::{COVERAGE_SEEDS, print_failure, print_summary};
@@ -22,6 +23,7 @@ const PROGRESS_INTERVAL_SEEDS: u64 = 100;
 pub(crate) fn run_seeds(args: &Args, started: Instant) -> bool {
     let first = args.options();
     let count = args.seeds.unwrap_or(DEFAULT_SEEDS);
+    let mut summary = args.totals.as_deref().map(read_totals).unwrap_or_default();
     eprintln!(
         "running up to {count} seeds, starting at {}; press Ctrl-C to stop early and print the summary",
         first.seed
@@ -42,15 +44,33 @@ pub(crate) fn run_seeds(args: &Args, started: Instant) -> bool {
         let has_time = args.minutes.is_none_or(|minutes| took / 60 < minutes);
         !is_interrupted() && (has_time || so_far.seeds < COVERAGE_SEEDS)
     };
-    let summary = run_batch(&first, args.batch(count), run_in_child, on_result, should_continue);
+    summary.merge(run_batch(&first, args.batch(count), run_in_child, on_result, should_continue));
     let is_narrowed = !Options { theme: None, ..first.clone() }.is_fully_random();
     let shortfalls = match first.theme {
-        _ if is_narrowed || summary.seeds < COVERAGE_SEEDS || is_interrupted() => None,
+        _ if args.partial || is_narrowed || summary.seeds < COVERAGE_SEEDS || is_interrupted() => None,
         None => Some(summary.shortfalls()),
         Some(Theme::Credits) => Some(summary.missing(Fault::needs_credits)),
         Some(Theme::Commands) => Some(summary.missing(Fault::needs_commands)),
         Some(Theme::Service) => Some(summary.service_shortfalls()),
         Some(_) => None,
     };
-    print_summary(&summary, shortfalls)
+    let passed = print_summary(&summary, shortfalls);
+    if let Some(file) = args.totals.as_deref().filter(|_| passed && !is_interrupted()) {
+        let json = serde_json::to_vec(&summary).expect("a summary can be serialized");
+        std::fs::write(file, json).unwrap_or_else(|error| unusable_totals(file, &error));
+    }
+    passed
+}
+
+/// Reads the totals of earlier batches. There are none if `file` does not exist.
+fn read_totals(file: &Path) -> Summary {
+    match std::fs::read(file) {
+        Ok(json) => serde_json::from_slice(&json).unwrap_or_else(|error| unusable_totals(file, &error)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Summary::default(),
+        Err(error) => unusable_totals(file, &error),
+    }
+}
+
+fn unusable_totals(file: &Path, error: &dyn std::error::Error) -> ! {
+    usage_error(&format!("cannot use {} for `--totals`: {error}", file.display()))
 }
