@@ -215,6 +215,14 @@ async fn assert_open_calls_are_bounded(methods: &[&str], bytes: Bytes) {
         }
     }
     canary.wait_for_checks(10).await;
+    // Flow control lets a sender finish a message before the node has read it, so a refusal may come later.
+    let (answers, _requests): (Vec<_>, Vec<_>) = open.into_iter().unzip();
+    let late = answers.into_iter().map(|answer| tokio::time::timeout(Duration::from_secs(1), raw_h2::status(answer)));
+    for ended in futures::future::join_all(late).await.into_iter().flatten() {
+        let (status, text) = ended.expect("the call ends with a status");
+        assert_eq!(status, RESOURCE_EXHAUSTED, "{text}");
+        refused += 1;
+    }
     assert!(refused > 0);
     assert_grown_less(&cluster, before, 192);
     canary.end().await;

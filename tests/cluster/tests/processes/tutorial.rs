@@ -76,12 +76,13 @@ impl Reader {
         Ok(())
     }
 
-    /// Follows `section` until its output is as shown, and runs the script `undo` after each failure.
-    async fn follow_with_retries(&mut self, section: &str, attempts: usize, undo: &str) {
+    /// Follows `section` until its output is as shown, and runs the script `undo` after each difference that `may_retry`.
+    async fn follow_with_retries(&mut self, section: &str, may_retry: impl Fn(&str) -> bool, undo: &str) {
         let mut differences = Vec::new();
         while let Err(difference) = self.follow(section).await {
+            let retries = may_retry(&difference);
             differences.push(difference);
-            assert!(differences.len() < attempts, "{}", differences.join("\n"));
+            assert!(retries && differences.len() < ATTEMPTS, "{}", differences.join("\n"));
             let printed = self.shell(&format!("{undo} && echo undone"));
             assert!(printed.ends_with("undone\n"), "{printed}");
         }
@@ -257,14 +258,14 @@ async fn tutorial_commands_print_what_the_page_shows() {
     let (exports, rest) = rest.split_once("Explain a denial\n").expect("the page has this heading");
     reader.follow(set_up).await.unwrap_or_else(|difference| panic!("{difference}"));
     // An export can time out on a busy machine. The pause lets a cached denial expire.
-    let attempts = if is_machine_idle() { 1 } else { ATTEMPTS };
+    let has_timed_out = |difference: &str| !is_machine_idle() && difference.contains("no decision");
     let undo = "quorate reset export alice && quorate reset export bob && sleep 1";
-    reader.follow_with_retries(exports, attempts, undo).await;
+    reader.follow_with_retries(exports, has_timed_out, undo).await;
     reader.follow(rest).await.unwrap_or_else(|difference| panic!("{difference}"));
 
     // A forfeit needs the leader to die within a second of a grant, and a busy machine can miss that. Removing the
     // policy forgets its charges, so each attempt starts fresh.
-    reader.follow_with_retries(FORFEIT, ATTEMPTS, "quorate policy rm search --yes").await;
+    reader.follow_with_retries(FORFEIT, |_| true, "quorate policy rm search --yes").await;
 }
 
 /// The behavior that the recipe for paid quotas describes without showing it.
