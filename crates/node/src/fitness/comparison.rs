@@ -59,7 +59,10 @@ impl Comparison<'_> {
             false => self.jitter(self.me),
         };
         let jitter = jitter.unwrap_or_default();
-        if self.is_outlier(jitter.saturating_sub(explained), unsteadiness) {
+        let unexplained = jitter.saturating_sub(explained);
+        // A link that stalls until its peer's observations expire leaves too few to compare with, but is no recovery.
+        let lacks_peers = self.was_unstable && self.peers().count() <= self.count / 2;
+        if self.is_outlier(unexplained, unsteadiness) || (lacks_peers && unexplained > caps::OUTLIER_MARGIN) {
             return Some(Symptom::Unstable(jitter));
         }
         if self.is_outlier(sync, |node| Some(Duration::from_micros(self.measurements.of(node)?.sync_us))) {

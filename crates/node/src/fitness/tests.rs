@@ -118,6 +118,15 @@ async fn unstable_node_stays_unfit_until_nearly_all_probes_are_timely() {
 }
 
 #[tokio::test]
+async fn unstable_node_stays_unfit_if_one_of_its_links_stalls() {
+    let mut model = Model::new(3);
+    model.run(6, first_is_lossy).run(20, |link, round| first_is_lossy(link, round).filter(|_| link != [0, 2]));
+    assert_eq!(model.codes()[0], "network_unstable");
+    model.run(9, |link, _| (link != [0, 2]).then_some(1));
+    assert!(!model.nodes[0].status(model.now).unfit);
+}
+
+#[tokio::test]
 async fn survivor_of_all_others_does_not_blame_itself() {
     assert!(Model::new(3).run(9, |_, _| None).was_never_unfit(0));
 }
