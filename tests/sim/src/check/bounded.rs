@@ -2,6 +2,7 @@
 //!
 //! - The entries that a snapshot covers are purged once two more snapshots have followed it. One is not always enough:
 //!   a leader defers the purge of entries that it is about to send, and forgets that purge if it loses leadership.
+//!   If a follower is silent, openraft releases those entries only after up to four appends have timed out.
 //! - A new snapshot is taken before the log grows much larger than that snapshot would be. A hung disk can store
 //!   none, and its log grows by no more than the writer's queue.
 //! - A shard never grows past its bounds, however many keys the clients use. While it has free capacity, it neither
@@ -15,7 +16,7 @@ use std::collections::BTreeMap;
 
 use quorate_client::ErrorKind;
 use quorate_core::{ShardCommand, ShardId};
-use quorate_node::caps::{LOG_QUEUE_BYTES, MEMORY_BYTES_PER_KEY, SESSION_MIN_BYTES};
+use quorate_node::caps::{APPEND_TIMEOUT, LOG_QUEUE_BYTES, MEMORY_BYTES_PER_KEY, SESSION_MIN_BYTES};
 use quorate_proto::v1::ReplicaStatus;
 
 use super::whole::Whole;
@@ -25,6 +26,8 @@ use crate::workload::history::{Op, Outcome};
 
 /// The number of polls, about ten seconds, within which an overdue purge or snapshot must happen.
 const DEADLINE_POLLS: u64 = 200;
+/// The number of polls for which a silent follower can defer a purge, and two seconds for its request and its write.
+const DEFERRAL_POLLS: u64 = (4 * APPEND_TIMEOUT.as_secs() + 2) * DEADLINE_POLLS / 10;
 /// The minimum number of polls between two snapshots that count separately. The node may not have checked its log
 /// between snapshots that are closer together.
 const SNAPSHOT_GAP_POLLS: u64 = 60;
@@ -40,14 +43,17 @@ pub struct PurgeCheck {
 }
 
 impl PurgeCheck {
-    /// Records one poll: the last index of the newest snapshot, and the last purged index.
-    pub fn poll(&mut self, snapshot: u64, purged: u64) -> CheckResult {
+    /// Records one poll: the last index of the newest snapshot, and the last purged index, and whether the replica leads a
+    /// follower that lags.
+    pub fn poll(&mut self, snapshot: u64, purged: u64, has_lagging: bool) -> CheckResult {
         self.polls += 1;
         let (newest, since) = self.snapshots.last().copied().unwrap_or_default();
         if newest < snapshot && (since == 0 || since + SNAPSHOT_GAP_POLLS < self.polls) {
             self.snapshots.push((snapshot, self.polls));
         }
         let followed = self.snapshots.windows(3).filter(|three| three[2].1 + DEADLINE_POLLS < self.polls);
+        // The second snapshot makes the node request the purge.
+        let followed = followed.filter(|three| !has_lagging || three[1].1 + DEFERRAL_POLLS < self.polls);
         match followed.map(|three| three[0].0).next_back() {
             Some(index) if purged < index && !std::mem::replace(&mut self.reported, true) => Err(format!(
                 "entries are purged only up to {purged}, although the snapshot at {index} was followed by two more long ago"
@@ -202,10 +208,19 @@ mod tests {
     #[test]
     fn overdue_purge_is_a_violation() {
         let mut log = PurgeCheck::default();
-        let long = |log: &mut PurgeCheck, snapshot| (0..1_000).all(|_| log.poll(snapshot, 0).is_ok());
+        let long = |log: &mut PurgeCheck, snapshot| (0..1_000).all(|_| log.poll(snapshot, 0, false).is_ok());
         assert!(long(&mut log, 10) && long(&mut log, 20), "no purge is required after only two snapshots");
-        assert!((0..=DEADLINE_POLLS).all(|_| log.poll(30, 0).is_ok()));
-        assert!(log.poll(30, 10).is_ok());
-        assert!(log.poll(30, 9).is_err());
+        assert!((0..=DEADLINE_POLLS).all(|_| log.poll(30, 0, false).is_ok()));
+        assert!(log.poll(30, 10, false).is_ok());
+        assert!(log.poll(30, 9, false).is_err());
+    }
+
+    #[test]
+    fn lagging_follower_defers_a_purge_for_a_bounded_time() {
+        let overdue_at = |has_lagging| {
+            let mut log = PurgeCheck::default();
+            (0..).find(|poll: &u64| log.poll(1 + (poll / 100).min(2), 0, has_lagging).is_err())
+        };
+        assert_eq!([false, true].map(overdue_at), [Some(401), Some(541)]);
     }
 }

@@ -205,7 +205,7 @@ impl Observer {
                 let (purges, growth) = bounds.entry(group).or_default();
                 let is_hung = self.observations().hung_disk == Some(machine);
                 let grown = if is_hung { growth.poll_hung(&replica) } else { growth.poll(&replica, marks.len()) };
-                let found = purges.poll(snapshot, purged).and(grown);
+                let found = purges.poll(snapshot, purged, !replica.lagging.is_empty()).and(grown);
                 let locate = |problem: String| format!("the log of {group} on machine {machine}: {problem}");
                 self.report("bounded", found.map_err(locate));
                 let from = cursors.get(&group).copied().unwrap_or(0);
