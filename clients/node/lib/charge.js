@@ -74,4 +74,17 @@ function isInDoubt({ decidedBy, cause }) {
   return decidedBy === "local" || decidedBy === "fail_open" || Boolean(cause?.mayHaveCharged);
 }
 
-module.exports = { giveUpBody, isInDoubt, lacksGiveUps, refundBody, servedReplays, watchReplay };
+/**
+ * Returns whether `result` is a denial that lacks a limit or leaves one charged. A repeat or a give-up finishes its rollback.
+ * @param {Charge} charge
+ * @param {Api.Decision} result
+ * @returns {boolean}
+ */
+function mayLackRollback({ body, identity }, { allowed, degraded, limits }) {
+  // Without a number, the cluster takes no give-up, and does not say when the rollback is complete.
+  if (allowed || degraded || !identity.numberTookEffect) return false;
+  const names = new Set(body.limits.map((/** @type {Api.Limit} */ one) => `${one.policy} ${one.key}`));
+  return names.size > 1 && (limits.length < names.size || limits.some((one) => one.charged));
+}
+
+module.exports = { giveUpBody, isInDoubt, lacksGiveUps, mayLackRollback, refundBody, servedReplays, watchReplay };

@@ -6,7 +6,7 @@
 /** @import { Purpose } from "./identity.js" */
 /** @import { Call, Transport } from "./transport.js" */
 
-const { isInDoubt } = require("./charge.js");
+const { isInDoubt, mayLackRollback } = require("./charge.js");
 const { QuorateError } = require("./error.js");
 const { Identity, REFUND_IF_LATE } = require("./identity.js");
 const { FROM_MIDDLEWARE, flag } = require("./options.js");
@@ -187,7 +187,8 @@ class Decider {
       const result = await this.charge(charge, options);
       // With `retry`, the doubt may be only about earlier calls, which have other numbers.
       const mayHold = !identity.number || identity.mayHaveCharged || identity.mayBeCopied;
-      if (result && !result.allowed && isInDoubt(result) && mayHold) void this.refunds.undo(charge);
+      const isUnanswered = result && !result.allowed && isInDoubt(result) && mayHold;
+      if (isUnanswered || (result && mayLackRollback(charge, result))) void this.refunds.undo(charge);
       return result;
     } catch (error) {
       const isConclusive = error instanceof QuorateError && !error.mayHaveCharged;

@@ -136,15 +136,6 @@ test("a wait with a request ID keeps its content, and moves on after a replayed 
   assert.deepEqual(seen.check, ids.map((id) => ({ ...content, request_id: id })));
 });
 
-test("a wait repeats its request ID until the replayed denial is rolled back on every shard", async (context) => {
-  const other = { policy: "q", key: "other", allowed: true, limit: 9, remaining: 8 };
-  const stored = (...limits) => ({ ...DENIAL, replayed: true, limits: [SPENT, ...limits] });
-  const seen = gateway(context, { check: [stored(), stored({ ...other, charged: true }), stored(other), GRANT] });
-  const limits = [SPENT, other].map(({ policy, key }) => ({ policy, key }));
-  assert.equal((await new Client().acquireAll(limits, { requestId: "r", waitMs: 10 * HOUR_MS })).allowed, true);
-  assert.deepEqual(seen.check.map((one) => one.request_id), ["r", "r", "r", successor("r")]);
-});
-
 test("a canceled wait refunds its grant, unless a repeat of its ID can use that", async (context) => {
   for (const requestId of [undefined, "r"]) {
     const stop = new AbortController();

@@ -79,6 +79,22 @@ test("resends and successors share a number, and the last ID is given up", async
   assert.deepEqual(seen["give-up"][1].body, { attempt, check: seen.check[2].body });
 });
 
+test("a denial whose rollback is unfinished is repeated by a wait, and given up when the call ends", async (context) => {
+  const [spent, other] = ["p", "q"].map((policy) => ({ policy, key: policy }));
+  const denial = (...limits) => ({ ...DENIAL, replayed: true, limits: [{ ...spent, allowed: false, retry_after_ms: 1 }, ...limits] });
+  const charged = { ...other, allowed: true, charged: true };
+  const check = [denial(), denial(charged), failure("superseded"), GRANT, denial(), denial(charged)];
+  const { client, seen } = await start(context, { check, "give-up": () => ({ changed: 0 }) });
+  assert.equal((await client.acquireAll([spent, other], { requestId: "r" })).allowed, true);
+  assert.deepEqual(seen.check.map((one) => one.body.request_id), ["r", "r", "r", successor("r")]);
+
+  assert.equal((await client.acquireAll([spent, other], { requestId: "waits", waitMs: 0 })).allowed, false);
+  await until(() => seen["give-up"].length === 1);
+  assert.equal((await client.checkAll([spent, other], { requestId: "checks", refundIfLate: true })).allowed, false);
+  await until(() => seen["give-up"].length === 2);
+  assert.deepEqual(seen["give-up"].map((one) => one.body.check.request_id), ["waits", "checks"]);
+});
+
 test("a call gives up only if it may hold a grant that it does not serve", async (context) => {
   for (const [answer, settings, options, giveUps] of [
     [failure("internal", true), {}, {}, 1],

@@ -10,12 +10,11 @@
 /** @import { Waiters } from "./waiters.js" */
 
 const { limitBody, reservedBody, unlessFalse } = require("../bodies.js");
-const { isInDoubt } = require("../charge.js");
+const { isInDoubt, mayLackRollback } = require("../charge.js");
 const { QuorateError } = require("../error.js");
 const { Identity } = require("../identity.js");
 const { flag } = require("../options.js");
 const { sleep, within } = require("../time.js");
-const { limitName } = require("./units.js");
 
 const DEFAULT_WAIT_MS = 10_000;
 const OUTAGE_PAUSE_MS = 100;
@@ -40,16 +39,6 @@ function deniedAsLate(grant, leftMs) {
   return { allowed: false, degraded, decidedBy, limit, remaining, used, resetAfterMs, retryAfterMs, limits, headers };
 }
 
-/**
- * Returns whether `denial` has an answer for each of `limits`, and has left none of them charged.
- * @param {readonly Api.Limit[]} limits
- * @param {Api.Decision} denial
- * @returns {boolean}
- */
-function isRolledBack(limits, denial) {
-  return denial.limits.length >= new Set(limits.map(limitName)).size && !denial.limits.some((one) => one.charged);
-}
-
 class Wait {
   #decider;
   #slots;
@@ -66,6 +55,11 @@ class Wait {
    * @type {{ charge: Charge, leftMs: number, grant?: Api.Decision, answeredAt?: number } | undefined}
    */
   #last;
+  /**
+   * The last charge that the cluster has decided, if it was denied and its rollback may be unfinished.
+   * @type {Charge | undefined}
+   */
+  #unfinished;
 
   /**
    * @param {{ decider: Decider, slots: Slots }} client
@@ -122,6 +116,7 @@ class Wait {
       this.signal?.throwIfAborted();
       throw error;
     } finally {
+      if (this.#unfinished) void this.#decider.refunds.undo(this.#unfinished);
       if (!isKept) await this.#undo();
     }
   }
@@ -149,7 +144,7 @@ class Wait {
         return result;
       }
       // Only a repeat of this ID would finish an interrupted rollback.
-      if (result && !isRolledBack(this.limits, result)) return result;
+      if (result && this.#unfinished) return result;
       this.#identity = await this.#identity?.successor();
     }
   }
@@ -203,6 +198,7 @@ class Wait {
       if (this.#isPaced(peeked)) charge.headers = { "quorate-max-delay-ms": `${Math.min(this.leftMs, LONGEST_DELAY_MS)}` };
       try {
         const result = await this.#decider.charge(charge, { timeoutMs, onUnavailable });
+        if (!result?.degraded) this.#unfinished = result && mayLackRollback(charge, result) ? charge : undefined;
         if (!result || (!result.degraded && !result.allowed)) this.#last = undefined;
         else if (isInDoubt(result)) this.#last = { charge, leftMs };
         else if (result.allowed && !result.cause) this.#last = { charge, leftMs, grant: result, answeredAt: Date.now() };

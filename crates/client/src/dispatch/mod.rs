@@ -25,7 +25,7 @@ mod multi_shard;
 pub(crate) mod permits;
 mod precheck;
 mod releases;
-mod request;
+pub(crate) mod request;
 mod reserved;
 mod retry;
 mod route;

@@ -72,8 +72,9 @@ impl Request {
             Ok(decision) if decision.allowed => {
                 self.id.charges_if_refunded && decision.ended.as_ref().is_some_and(Ended::is_refunded_in_full)
             }
-            // Only a repeat of this ID would finish an interrupted rollback.
-            Ok(denial) => self.id.skips_denials && denial.replayed && !self.may_hold(result),
+            // The node knows when the rollback is complete. A client could wait in vain for a part that a split has divided.
+            Ok(_) if self.id.attempt.is_some() && self.may_hold(result) => false,
+            Ok(denial) => self.id.skips_denials && denial.replayed,
             Err(error) => error.kind() == ErrorKind::Superseded && self.id.caller != CallerKind::Gateway,
         }
     }
@@ -81,12 +82,7 @@ impl Request {
     /// Returns whether a call that has ended with `result` may have left a charge.
     fn may_hold(&self, result: &Result<Decision, Error>) -> bool {
         match result {
-            // The node of a denial on several shards may not have finished its rollback. The give-up then does.
-            Ok(decision) => {
-                let is_incomplete = !has_one_route(self.call.limits.iter().map(|limit| &limit.key))
-                    && decision.limits.len() < self.call.limits.len();
-                decision.allowed || is_incomplete || decision.limits.iter().any(|limit| limit.charged)
-            }
+            Ok(decision) => decision.allowed || may_lack_rollback(self.call.limits.iter().map(|it| &it.key), decision),
             Err(error) => error.may_have_charged(),
         }
     }
@@ -257,6 +253,12 @@ impl Dispatcher {
         // A refund by its receipt would leave the stored grant standing.
         Some(decision.map(|decision| Decision { charge_taken: true, ..decision }))
     }
+}
+
+/// Returns whether the node may not have finished the rollback of `denial`, whose limits have these `keys`. A repeat or a
+/// give-up then does.
+pub(crate) fn may_lack_rollback<'a>(keys: impl ExactSizeIterator<Item = &'a String>, denial: &Decision) -> bool {
+    (denial.limits.len() < keys.len() || denial.limits.iter().any(|limit| limit.charged)) && !has_one_route(keys)
 }
 
 /// Returns whether no split can divide the `keys`.

@@ -6,7 +6,9 @@ use tokio::time::{Instant, sleep};
 
 use super::Acquire;
 use crate::caps;
+use crate::dispatch::auto_refund::RefundGuard;
 use crate::dispatch::give_up::{hold_on_check, hold_on_reservation};
+use crate::dispatch::request::may_lack_rollback;
 use crate::dispatch::unary::{to_reservation, to_wire};
 use crate::error::{Error, ErrorKind};
 use crate::local::fallback::FallbackOptions;
@@ -19,8 +21,14 @@ use crate::types::policies::Property;
 use crate::types::request::Origin;
 
 impl<'a> Acquire<'a> {
-    /// Asks a lease or the cluster once, and charges the limits if they allow the request.
-    pub(super) async fn decide(&mut self, until: Instant, has_waited: bool) -> Result<Decision, Error> {
+    /// Asks a lease or the cluster once, and charges the limits if they allow the request. Afterwards `rollback` gives up the
+    /// call's last denial, if that may have left a charge.
+    pub(super) async fn decide(
+        &mut self,
+        until: Instant,
+        has_waited: bool,
+        rollback: &mut Option<RefundGuard>,
+    ) -> Result<Decision, Error> {
         let (dispatcher, options, start) = (self.dispatcher, self.options(), observe::start_timer());
         if self.reserve.is_none()
             && self.request.is_none()
@@ -55,6 +63,14 @@ impl<'a> Acquire<'a> {
         };
         // After a fallback's denial, the attempt may still be granted. A replayed denial has a rollback to finish.
         self.may_be_repeat = (decision.cause.is_some() || decision.replayed) && self.has_callers_id();
+        if decision.cause.is_none() {
+            let keys = self.spec.limits.iter().map(|limit| &limit.key);
+            let hold = (!decision.allowed && may_lack_rollback(keys, &decision)).then(|| self.hold()).flatten();
+            let guard = hold.map(|hold| RefundGuard::for_hold(dispatcher, hold));
+            if let Some(earlier) = std::mem::replace(rollback, guard) {
+                earlier.keep();
+            }
+        }
         Ok(decision)
     }
 

@@ -192,6 +192,7 @@ impl<'a> Acquire<'a> {
         let mut polls = 0;
         let mut has_waited = false;
         let mut previous = Prospect::Speculative;
+        let mut rollback = None;
         loop {
             if !(place.is_turn() || is_retry && self.may_be_repeat) {
                 has_waited = true;
@@ -203,7 +204,7 @@ impl<'a> Acquire<'a> {
             }
             let asked = Stopwatch::start(dispatcher);
             let left = until.saturating_duration_since(Instant::now());
-            let mut decision = self.decide(until, has_waited).await?;
+            let mut decision = self.decide(until, has_waited, &mut rollback).await?;
             if decision.allowed {
                 place.leave((!decision.replayed).then_some(&decision));
                 return Ok((self.wait_for_slot(decision, left).await, asked));

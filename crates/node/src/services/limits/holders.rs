@@ -65,6 +65,9 @@ impl ServiceCall {
         task::spawn(async move {
             let refund = async {
                 let (check, outcomes) = self.execute(check, key, &*random).await?;
+                if !outcomes.iter().all(Outcome::is_allowed) && outcomes.iter().any(Outcome::awaits_rollback) {
+                    return Err(Status::unavailable("the denial is not yet rolled back; repeat the give-up"));
+                }
                 self.refund_abandoned(&check, &outcomes).await
             };
             drop(report.send(refund.await));
@@ -170,7 +173,7 @@ fn is_refunded_in_full(ended: Option<&v1::Ended>) -> bool {
 fn is_finished_denial(outcomes: &[Outcome], decision: &v1::CheckResponse) -> bool {
     let is_denied = |outcome: &Outcome| outcome.decided().is_some_and(|part| part.replayed && !part.answer.allowed);
     outcomes.iter().any(is_denied)
-        && outcomes.iter().all(|outcome| outcome.decided().is_some())
+        && outcomes.iter().all(|outcome| outcome.decided().is_some() || outcome.is_divided())
         && decision.limits.iter().all(|limit| !limit.charged)
 }
 

@@ -33,7 +33,7 @@ use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::{trailers, v1};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::execute::Decisions;
 use super::records::{Scope, Step};
@@ -63,6 +63,17 @@ impl Outcome {
 
     pub(super) fn is_allowed(&self) -> bool {
         self.decided().is_some_and(|decided| decided.answer.allowed)
+    }
+
+    /// Returns whether a split has divided the part, so that no call has executed it or ever will.
+    pub(super) fn is_divided(&self) -> bool {
+        matches!(self, Outcome::Failed(status) if has_reason(status, DIVIDED))
+    }
+
+    /// Returns whether this call or an earlier one may have left a charge for the part, which a repeat can refund.
+    pub(super) fn awaits_rollback(&self) -> bool {
+        let is_unreachable = matches!(self, Outcome::Failed(status) if status.code() == Code::Unavailable);
+        self.may_be_charged() || (is_unreachable && !self.is_divided())
     }
 
     /// Returns whether the part has, or may have, a charge that is not refunded.

@@ -16,7 +16,7 @@ use crate::testing::nodes::state::ClusterState;
 /// The state of attempts that outlasts the answers of their IDs.
 #[derive(Default)]
 pub(super) struct Attempts {
-    given_up: HashSet<(Name, u64)>,
+    pub(super) given_up: HashSet<(Name, u64)>,
     /// The time until which each ID leads to its successor.
     superseded: HashMap<Name, Stamp>,
 }
@@ -53,7 +53,8 @@ impl ClusterState {
         let moves_on = if charged.is_granted() {
             is_refunded_in_full && (is_abandoned || attempt.after_refund)
         } else {
-            attempt.after_denial || (attempt.after_lapsed_denial && has_lapsed)
+            charged.parts.iter().map(|part| part.orders.len()).sum::<usize>() == charged.limits.len()
+                && (attempt.after_denial || (attempt.after_lapsed_denial && has_lapsed))
         };
         if moves_on { Err(self.supersede(identity)) } else { Ok(()) }
     }

@@ -9,10 +9,8 @@ const POLICY: &str = "[[policy]]\nname = \"p\"\nalgorithm = \"sliding_log\"\nlim
 const SECOND: Duration = Duration::from_secs(1);
 
 #[tokio::test(start_paused = true)]
-async fn waiting_call_stays_with_its_id_until_every_shard_has_answered() {
+async fn waiting_call_stays_with_an_incomplete_denial_and_then_gives_it_up() {
     let cluster = FakeCluster::builder().toml(POLICY).follow_tokio_time().build().unwrap();
-    // From version 7 on, the fake would itself move on from any denial.
-    cluster.announce_version(6);
     let client = cluster.connect().await.unwrap();
     let other = (0..).map(|number| format!("k{number}")).find(|key| !cluster.on_one_shard("k", key)).unwrap();
     let acquire = async |id: RequestId| {
@@ -29,6 +27,8 @@ async fn waiting_call_stays_with_its_id_until_every_shard_has_answered() {
         parts.remove(parts.iter().position(|part| part.decision.allowed).unwrap())
     };
     assert!(!acquire("order".into()).await);
+    tokio::time::sleep(SECOND).await;
+    assert_eq!(cluster.nodes.lock().records.attempts.given_up.len(), 1);
     cluster.nodes.lock().records.charges.last_mut().unwrap().parts.push(part);
     assert!(acquire("order".into()).await);
     assert_eq!(cluster.remaining("p", &other), Some(0));

@@ -240,6 +240,50 @@ async fn stored_denial_is_superseded_once_its_retry_after_has_passed() {
     }
 }
 
+/// Returns an order whose first limit is used up for 3 seconds.
+async fn denied_order(keys: &[String]) -> Order {
+    let mut order = order(keys, false);
+    order.limits[0] = limit("brief", &keys[0], 1);
+    assert!(is_allowed(&order.cluster.check(&order.limits[..1], "").await.unwrap()));
+    order
+}
+
+#[tokio::test(start_paused = true)]
+async fn give_up_of_a_denial_fails_until_every_shard_has_rolled_it_back() {
+    let order = denied_order(&MemoryCluster::new().keys()).await;
+    order.cluster.set_network(|_, command| match command.command {
+        Some(Command::Refund(_)) => Delivery::Unreachable,
+        _ => PROMPT,
+    });
+    assert!(!is_allowed(&order.send(attempt("r", 1)).await.unwrap()));
+    assert_eq!(reason(order.give_up(attempt("r", 1)).await), "Unavailable");
+    sleep(2 * caps::ROLLBACK_TIMEOUT).await;
+    let used = || order.cluster.used("api", &order.limits[1].key);
+    assert_eq!(used(), 3);
+    order.cluster.set_network(|_, _| PROMPT);
+    order.give_up(attempt("r", 1)).await.unwrap();
+    assert_eq!(used(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn denial_is_superseded_although_a_split_has_divided_another_part() {
+    let ([lower, upper], [_, other]) = (keys_of_halves(), MemoryCluster::new().keys());
+    let order = denied_order(&[other, lower, upper]).await;
+    let (cluster, mut has_split) = (order.cluster.clone(), false);
+    let split = async {
+        sleep(Duration::from_millis(50)).await;
+        cluster.split();
+    };
+    order.cluster.set_network(move |shard, _| match shard.0 == 1 && !std::mem::replace(&mut has_split, true) {
+        true => Delivery::After(Duration::from_millis(100)),
+        false => PROMPT,
+    });
+    let (denial, ()) = tokio::join!(order.send(attempt("r", 1)), split);
+    assert_eq!(denial.unwrap().decision.unwrap().limits.len(), 1);
+    order.cluster.advance(3);
+    assert_eq!(reason(order.send(attempt("r", 2)).await), "superseded");
+}
+
 #[tokio::test(start_paused = true)]
 async fn explicit_refund_moves_a_repeat_on_only_if_it_asks() {
     let order = order(&MemoryCluster::new().keys()[..1], false);
