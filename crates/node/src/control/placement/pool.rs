@@ -65,10 +65,17 @@ impl NodeSizes {
         let term = planner.status.control.as_ref().map_or(self.term, |control| control.term);
         let mut sizes = NodeSizes { term, ..NodeSizes::default() };
         for node in planner.state.nodes.keys() {
-            let (reported, last) = (planner.reported_bytes(*node), self.bytes.get(node).filter(|_| term == self.term));
-            let Some(bytes) = reported.or(last.copied()).or_else(|| planner.implied_bytes(*node)) else { continue };
+            let reported = planner.reported_bytes(*node);
+            let last = if term == self.term { self.bytes.get(node).copied() } else { None };
+            let mut bytes = reported.or(last);
+            let is_implied = reported.is_none() && (last.is_none() || self.implied.contains(node));
+            // The first estimate may have missed the largest shard.
+            if is_implied && (last.is_none() || planner.has_all_budgets(*node)) {
+                bytes = last.max(planner.implied_bytes(*node));
+            }
+            let Some(bytes) = bytes else { continue };
             sizes.bytes.insert(*node, bytes);
-            if reported.is_none() && (last.is_none() || self.implied.contains(node)) {
+            if is_implied {
                 sizes.implied.insert(*node);
             }
         }
@@ -367,8 +374,9 @@ impl Planner<'_> {
     /// reports. Returns `None` if none of those shards has planned bounds.
     fn implied_bytes(&self, node: NodeId) -> Option<u64> {
         let reports = self.state.shards_of(node).filter_map(|shard| Some((shard.weight(), self.budgets_of(shard)?)));
-        let reports: Vec<_> = reports.filter(|(_, report)| report.bounds_generation > 0).collect();
-        if reports.is_empty() {
+        // The first bounds of the other shards count too. Those that are already planned may be the quiet ones.
+        let reports: Vec<_> = reports.collect();
+        if reports.iter().all(|(_, report)| report.bounds_generation == 0) {
             return None;
         }
         let whole = weight_on(self.state, node);
@@ -391,6 +399,11 @@ impl Planner<'_> {
             }
         }
         Some(high)
+    }
+
+    /// Returns whether each shard of `node` has a report on its budgets.
+    fn has_all_budgets(&self, node: NodeId) -> bool {
+        self.state.shards_of(node).all(|shard| self.budgets_of(shard).is_some())
     }
 
     /// Returns the most recent report on the budgets of `shard`.

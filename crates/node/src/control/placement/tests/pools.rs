@@ -1,5 +1,7 @@
 //! Tests of the plan for the memory pool.
 
+use std::ops::Range;
+
 use proptest::prelude::*;
 use quorate_core::Budget;
 
@@ -13,24 +15,31 @@ struct Pooled {
     cluster: ModelCluster,
     state_bytes: Vec<u64>,
     budgets: [[v1::BudgetStatus; 4]; 3],
-    generation: u64,
+    generations: [u64; 3],
+    /// The shards whose replicas report their budgets.
+    reporting: Range<usize>,
     /// The control group's term.
     term: u64,
     sizes: pool::NodeSizes,
     eviction: pool::Eviction,
 }
 
+/// Returns the budgets of a shard before its first resize.
+fn first_budgets(state_bytes: u64) -> [v1::BudgetStatus; 4] {
+    let first = memory::bounds(state_bytes, 3);
+    let keys = pool::keys_beside(first, state_bytes / 3);
+    let bounds = [keys, first.log_bytes, first.session_bytes, first.session_bytes];
+    bounds.map(|bound| v1::BudgetStatus { bound, ..Default::default() })
+}
+
 impl Pooled {
     fn new(state_bytes: u64) -> Pooled {
-        let first = memory::bounds(state_bytes, 3);
-        let keys = pool::keys_beside(first, state_bytes / 3);
-        let bounds = [keys, first.log_bytes, first.session_bytes, first.session_bytes];
-        let budgets = [bounds.map(|bound| v1::BudgetStatus { bound, ..Default::default() }); 3];
         let mut pooled = Pooled {
             cluster: model(3, 3),
             state_bytes: vec![state_bytes; 4],
-            budgets,
-            generation: 0,
+            budgets: [first_budgets(state_bytes); 3],
+            generations: [0; 3],
+            reporting: 0..3,
             term: 1,
             sizes: pool::NodeSizes::default(),
             eviction: pool::Eviction::Planned,
@@ -47,9 +56,12 @@ impl Pooled {
         for (node, state_bytes) in status.nodes.iter_mut().zip(&self.state_bytes) {
             node.state_bytes = if node.reachable { *state_bytes } else { 0 };
             for replica in node.replicas.iter_mut().filter(|replica| replica.shard > 0) {
-                replica.budgets = self.budgets[replica.shard as usize - 1].into();
-                replica.bounds_generation = self.generation;
-                replica.keys = replica.budgets[0].held;
+                let at = replica.shard as usize - 1;
+                if self.reporting.contains(&at) {
+                    replica.budgets = self.budgets[at].into();
+                    replica.bounds_generation = self.generations[at];
+                    replica.keys = replica.budgets[0].held;
+                }
             }
         }
         status
@@ -66,7 +78,7 @@ impl Pooled {
                 budget.bound = bound;
             }
         }
-        self.generation = 1;
+        self.generations = [1; 3];
         !changes.is_empty()
     }
 
@@ -93,6 +105,14 @@ impl Pooled {
         for status in self.budgets.iter_mut().map(|budgets| &mut budgets[budget as usize]) {
             status.evictable = status.held;
         }
+    }
+
+    /// Returns the smallest bound of all shards but the first, in bytes, with keys rounded up.
+    fn least_quiet_bound(&self) -> u64 {
+        let least = |[keys, others @ ..]: &[v1::BudgetStatus; 4]| {
+            others.iter().map(|it| it.bound).fold(75 * (keys.bound + 1), u64::min)
+        };
+        least(&self.budgets[1]).min(least(&self.budgets[2]))
     }
 
     fn bounds_bytes(&self) -> u64 {
@@ -203,13 +223,39 @@ fn quiet_shards_of_a_node_that_is_down_keep_their_minimum_beside_a_flood() {
         for term in 2..12 {
             pooled.term = term;
             pooled.flood(Budget::Keys, 1);
-            let minimum = state_bytes / 3 / 32;
-            for [keys, others @ ..] in &pooled.budgets[1..] {
-                let least = others.iter().map(|it| it.bound).fold(75 * (keys.bound + 1), u64::min);
-                assert!(least >= minimum, "term {term}: {least} of {minimum} bytes");
-            }
+            let (least, minimum) = (pooled.least_quiet_bound(), state_bytes / 3 / 32);
+            assert!(least >= minimum, "term {term}: {least} of {minimum} bytes");
         }
     }
+}
+
+#[test]
+fn quiet_shards_keep_their_minimum_if_a_size_is_implied_before_the_flooded_shard_is_planned() {
+    let mut pooled = Pooled::new(96 * MIB);
+    pooled.flood(Budget::Keys, 1);
+    pooled.budgets[0] = first_budgets(96 * MIB);
+    pooled.budgets[0][0].held = pooled.budgets[0][0].bound * 8 / 9;
+    pooled.generations[0] = 0;
+    let before = pooled.bounds_bytes();
+    pooled.cluster.kill(NodeId(3));
+    pooled.term = 2;
+    assert!(pooled.plan());
+    assert!(pooled.least_quiet_bound() >= before / 3 / 32, "{} of {before} bytes", pooled.least_quiet_bound());
+    assert!(pooled.bounds_bytes() <= before + 3 * 75);
+}
+
+#[test]
+fn quiet_shards_keep_their_minimum_if_a_size_is_implied_before_the_flooded_shard_reports() {
+    let mut pooled = Pooled::new(96 * MIB);
+    pooled.flood(Budget::Keys, 1);
+    pooled.cluster.kill(NodeId(3));
+    pooled.term = 2;
+    for first in [1, 0] {
+        pooled.reporting = first..3;
+        pooled.plan();
+    }
+    pooled.flood(Budget::Keys, 1);
+    assert!(pooled.least_quiet_bound() >= MIB, "{}", pooled.least_quiet_bound());
 }
 
 #[test]
