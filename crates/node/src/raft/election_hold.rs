@@ -10,7 +10,8 @@
 //! If that takes longer than an election timeout, each election would be displaced by the next. So after a replica has
 //! synced, requested or granted a vote, it neither sends nor grants pre-votes for a multiple of the sync latency: its
 //! own, or the one that the other side reported. Every timed election starts with a pre-vote, and dropping one is
-//! always safe. On fast disks, the hold ends long before the election timeout.
+//! always safe. On fast disks, the hold ends long before the election timeout. A stall of the replica's own disk stops
+//! counting once its recent syncs are fast again.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,6 +39,8 @@ pub(super) struct ElectionHold {
 #[derive(Debug, Default)]
 struct State {
     until: Option<Instant>,
+    /// The end of the hold if this node's disk is fast by then.
+    until_if_fast: Option<Instant>,
     /// The sync latency that each voter reported with its last pre-vote, until it is asked for its vote.
     voters: BTreeMap<NodeId, Duration>,
 }
@@ -54,7 +57,10 @@ impl ElectionHold {
 
     /// Returns true while the replica must neither send nor grant pre-votes.
     pub(super) fn is_active(&self) -> bool {
-        locked(&self.state).until.is_some_and(|until| Instant::now() < until)
+        let is_fast = self.own_latency() < caps::SUSTAINED_SYNC_ADVICE_THRESHOLD;
+        let state = locked(&self.state);
+        let until = if is_fast { state.until_if_fast } else { state.until };
+        until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Ends the hold if this node's disk is fast. Call it when the replica has accepted an append, because the election
@@ -64,6 +70,7 @@ impl ElectionHold {
         if self.is_set.load(Ordering::Relaxed) && self.log.as_ref().is_none_or(is_fast) {
             let mut state = locked(&self.state);
             state.until = None;
+            state.until_if_fast = None;
             self.is_set.store(false, Ordering::Relaxed);
         }
     }
@@ -82,13 +89,21 @@ impl ElectionHold {
     /// Holds elections for one more step of the current one. `peer_latency` is the sync latency of the node that takes
     /// the step, or zero if it is unknown.
     pub(super) fn extend(&self, peer_latency: Duration) {
-        let latency = peer_latency.max(self.own_latency()).min(caps::HUNG_SYNC_THRESHOLD);
+        let own_latency = self.own_latency();
+        let until = self.end_of_step(peer_latency.max(own_latency));
+        let until_if_fast = self.end_of_step(peer_latency.max(own_latency.min(caps::SUSTAINED_SYNC_ADVICE_THRESHOLD)));
+        let mut state = locked(&self.state);
+        state.until = state.until.max(Some(until));
+        state.until_if_fast = state.until_if_fast.max(Some(until_if_fast));
+        self.is_set.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the time by which a step that starts now has ended, if a sync takes `latency`.
+    fn end_of_step(&self, latency: Duration) -> Instant {
+        let latency = latency.min(caps::HUNG_SYNC_THRESHOLD);
         // openraft takes a new leader whose first responses are late for one without a quorum, and pauses its
         // heartbeats. That cannot happen on fast disks, so the allowance for it grows with the latency.
         let pause = self.heartbeat_pause.min(latency * caps::ELECTION_HOLD_PAUSE_SYNCS);
-        let until = Instant::now() + latency * caps::ELECTION_HOLD_SYNCS + pause;
-        let mut state = locked(&self.state);
-        state.until = state.until.max(Some(until));
-        self.is_set.store(true, Ordering::Relaxed);
+        Instant::now() + latency * caps::ELECTION_HOLD_SYNCS + pause
     }
 }

@@ -171,6 +171,24 @@ async fn one_stall_does_not_delay_a_later_failover() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn stall_in_the_sync_of_a_vote_holds_elections_only_until_the_disk_is_fast_again() {
+    let (net, disk) = (FakeNetwork::default(), MemoryDisk::new(1));
+    let follower = start(&net, 1, &disk).await;
+    assert!(send_append(&net, 1, 0..2, None).await.is_success());
+    set_latency(&disk, Duration::from_secs(4));
+    // The new leader dies after this append, so no later one ends the hold.
+    assert!(send_append(&net, 2, 2..2, None).await.is_success());
+    set_latency(&disk, FAST);
+    sleep(Duration::from_secs(2)).await;
+    assert!(follower.hold().is_active());
+    for _ in 0..caps::RECENT_SYNCS {
+        follower.node_log().probe_sync();
+        sleep(Duration::from_secs(1)).await;
+    }
+    assert!(!follower.hold().is_active());
+}
+
+#[tokio::test(start_paused = true)]
 async fn disk_that_hangs_in_a_checkpoint_counts_as_hung() {
     let (net, disk) = (FakeNetwork::default(), MemoryDisk::new(1));
     let follower = start(&net, 1, &disk).await;
