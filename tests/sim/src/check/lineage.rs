@@ -27,6 +27,11 @@ pub struct Era {
 pub struct Lineage(Vec<Era>);
 
 impl Lineage {
+    #[cfg(test)]
+    pub(super) fn of(eras: Vec<Era>) -> Lineage {
+        Lineage(eras)
+    }
+
     /// Returns the era of the entry at `index`.
     pub fn era(&self, index: u64) -> Option<Era> {
         self.0.iter().rfind(|era| era.first <= index).copied()

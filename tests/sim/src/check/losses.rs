@@ -6,12 +6,12 @@
 //! semantics allow the loss. Copying is too slow for larger shards, so on those every loss is a violation, except while a
 //! cut of the capacity below cluster version 5 has left the shard full.
 
-use std::cell::OnceCell;
+use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{
-    Answer, Applied, CapturedState, Check, Cost, Decision, Fingerprint, Index, Limit, Mode, OnFull, PolicyId, Position,
-    Shard, ShardCommand, ShardEntry, Term,
+    Answer, Applied, CapturedState, Check, CommandList, Cost, Decision, Fingerprint, Index, Limit, Mode, OnFull,
+    PolicyId, Position, Shard, ShardCommand, ShardEntry, ShardStep, Term,
 };
 
 use super::capacity::Room;
@@ -124,8 +124,28 @@ impl<'a> Tracer<'a> {
     fn of_correction(&self, place: usize, command: &ShardCommand) -> Loss {
         let (before, after, mut skipped) = (self.up_to(place, 0), self.up_to(place, 1), named_keys(command));
         let (room, count) = (Room::of(&before), skipped.len() as u64);
-        skipped.retain(|key| !room.admits(key.0, count) && !has_changed(&before, &after, *key));
+        // An entry ends with a sweep, so `before` can have memory that the command did not have yet. The command lacked
+        // that memory if it takes effect once it runs after the sweep.
+        let after_sweep = LazyCell::new(|| self.in_next_entry(place, command));
+        skipped.retain(|key| {
+            !has_changed(&before, &after, *key)
+                && (!room.admits(key.0, count) || has_changed(&before, &after_sweep, *key))
+        });
         Loss { evicted: Vec::new(), skipped }
+    }
+
+    /// Returns the shard after the commands before `place`, and then `command` in an entry of its own.
+    fn in_next_entry(&self, place: usize, command: &ShardCommand) -> Shard {
+        let mut shard = self.up_to(place, 0);
+        let (stamp, group) = (shard.stamp(), CommandList::of(vec![command.clone()]));
+        let proposal = match self.entry.proposal.as_ref().and_then(ShardEntry::sequence) {
+            Some(sequence) => ShardEntry::escrowed(sequence + 1, vec![ShardStep::new(stamp, group, false)]),
+            None => ShardEntry::batch(shard.version(), stamp, [group]),
+        };
+        shard
+            .apply_log_entry(Term(self.entry.term), Index(self.index + 1), &proposal, false)
+            .expect("the entry has the shard's version");
+        shard
     }
 
     /// Returns the shard at the time of the command at `place`, after the commands before it and `more` others.

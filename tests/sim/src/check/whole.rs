@@ -102,6 +102,12 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
             let tracer = losses::Tracer::new(&shard, *index, entry, &mut keys, cut == Some(Cut::Fixed));
             let applied = shard.apply_log_entry(Term(entry.term), Index(*index), proposal, true);
             let applied = applied.expect("a replica has applied the entry");
+            // The checks below must see the child, because the parent may already have dropped the child's keys.
+            if let Some(child) =
+                shard.take_child().filter(|child| lineage.era(index + 1).is_some_and(|era| era.shard == child.id()))
+            {
+                shard = child;
+            }
             if cut != Some(Cut::Fixed)
                 && (shard.bounds().keys < capacity.keys || shard.bounds().log_bytes < capacity.log_bytes)
             {
@@ -144,11 +150,6 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
             whole.refusals.extend(refusals);
             whole.within =
                 whole.within.and(found.map_err(|problem| format!("{} at index {index}: {problem}", shard.id())));
-            if let Some(child) =
-                shard.take_child().filter(|child| lineage.era(index + 1).is_some_and(|era| era.shard == child.id()))
-            {
-                shard = child;
-            }
         }
         whole.digests.insert(*index, shard.digest());
     }
@@ -168,4 +169,86 @@ fn refusals_of(applied: &Applied, index: u64) -> Vec<(Position, Full)> {
         _ => None,
     };
     own.filter_map(|result| Some((result.receipt.position(), refusal(&result.answer)?))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::{
+        AlgorithmDef, Bounds, Charge, Check, CommandList, Cost, Fingerprint, HashRange, Limit, Micros, PolicyDef,
+        PolicyDefs, PolicyId, PolicyVersion, Portion, ShardVersion, Stamp,
+    };
+
+    use super::*;
+    use crate::check::lineage::Era;
+
+    /// A policy with a window of one second.
+    const BRIEF: PolicyId = PolicyId(1);
+    /// A policy with a window of one hour, and an escrow.
+    const LONG: PolicyId = PolicyId(2);
+    const START: Stamp = Stamp(1);
+    /// A time at which the keys of `BRIEF` have recovered.
+    const LATER: Stamp = Stamp(30_000_000);
+
+    fn key(hash: u64) -> Fingerprint {
+        Fingerprint { table: hash, ring: hash }
+    }
+
+    fn check(policy: PolicyId, hash: u64) -> ShardCommand {
+        let limit = Limit { policy, key: key(hash), cost: Cost::ONE };
+        ShardCommand::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() })
+    }
+
+    fn bound(keys: u64) -> ShardCommand {
+        ShardCommand::Bounds(Bounds { keys, ..Bounds::default() })
+    }
+
+    fn batch(stamp: Stamp, commands: impl Into<Vec<ShardCommand>>) -> ShardEntry {
+        ShardEntry::batch(ShardVersion::NEWEST, stamp, [CommandList::of(commands.into())])
+    }
+
+    /// Applies `entries`, from index 4 on, to a shard that has both policies and one key of `BRIEF`.
+    fn run(lineage: &Lineage, entries: impl IntoIterator<Item = ShardEntry>) -> Whole {
+        let policy = |id: PolicyId, window| {
+            PolicyDef::new(format!("p{}", id.0), AlgorithmDef::FixedWindow { limit: 5, window }).with_id(id)
+        };
+        let mut long = policy(LONG, Micros(3_600_000_000));
+        long.escrow = Some(Portion::Units(2));
+        let policies = PolicyDefs::new(PolicyVersion(1), [policy(BRIEF, Micros(1_000_000)), long]);
+        let install = ShardEntry::Policies { stamp: START, change: quorate_law::log_generator::replacement(&policies) };
+        let setup = [ShardEntry::Upgrade(ShardVersion::NEWEST), install, batch(START, [check(BRIEF, 1)])];
+        let entry = |proposal| Entry { term: 1, proposal: Some(proposal), observed_at: 0 };
+        let log = (1..).zip(setup.into_iter().chain(entries).map(entry)).collect();
+        apply(Shard::new(ShardId(1), HashRange::WHOLE), lineage, &log)
+    }
+
+    #[test]
+    fn child_may_keep_the_keys_that_its_parent_drops_in_the_split() {
+        let child = Era { first: 7, shard: ShardId(2), range: HashRange { start: 100, ..HashRange::WHOLE } };
+        let fill: Vec<_> = (100..120).map(|hash| check(LONG, hash)).collect();
+        let entries = |last| {
+            let split = ShardEntry::Split { stamp: LATER, child: child.shard, at: 100 };
+            [batch(START, fill.clone()), batch(START, [bound(1)]), split, batch(LATER, last)]
+        };
+        let lineage = Lineage::of(vec![child]);
+        assert_eq!(run(&lineage, entries(vec![ShardCommand::Tick])).within, Ok(()));
+        let grown = run(&lineage, entries(vec![bound(99), check(LONG, 120), check(LONG, 121), bound(1)]));
+        assert!(grown.within.unwrap_err().contains("exceeds its bounds"));
+    }
+
+    #[test]
+    fn refund_does_not_have_the_memory_that_its_entry_sweeps_afterwards() {
+        let skipped = |keys| {
+            let charges = [Charge { policy: LONG, key: key(2), cost: Cost::ONE, mark: None }].into_iter().collect();
+            let refund = ShardCommand::Refund { receipt: Position { index: Index(3), place: 0 }, at: START, charges };
+            // The ticks earn a step of the sweep.
+            let commands = [vec![ShardCommand::Tick; 16], vec![refund]].concat();
+            let forfeit = [ShardEntry::OpenEscrow { stamp: START }, ShardEntry::Forfeit { stamp: START }];
+            let entries = [batch(START, [bound(keys)])].into_iter().chain(forfeit).chain([batch(LATER, commands)]);
+            let mut whole = run(&Lineage::default(), entries);
+            assert_eq!(whole.within, Ok(()));
+            whole.losses.remove(&Position { index: Index(7), place: 16 }).unwrap().skipped
+        };
+        assert_eq!(skipped(2), [(LONG, key(2))]);
+        assert_eq!(skipped(3), []);
+    }
 }
