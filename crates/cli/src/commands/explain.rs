@@ -10,6 +10,7 @@ use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::{note, show};
 use crate::views::explain::ExplainView;
+use crate::views::keys::PAST_DENIALS;
 
 /// Arguments of `explain`.
 #[derive(Debug, Args)]
@@ -40,6 +41,9 @@ pub async fn run(global: &Global, args: ExplainArgs) -> Outcome {
             tokio::join!(connect::similar_keys(global, policy, &view.key), connect::full_policies(global, shard));
     }
     show(global.output, &view)?;
+    if view.is_unknown() && view.similar_keys.is_empty() {
+        note(PAST_DENIALS);
+    }
     for name in full.iter().filter(|name| policy.is_none_or(|policy| policy == *name)) {
         note(&format!(
             "quorate: warning: policy {name} has used its share of the memory of this key's shard, so a new key may be \

@@ -10,7 +10,7 @@ use crate::argument_error::ArgumentError;
 use crate::exit::{Code, Outcome};
 use crate::global::Global;
 use crate::output::{note, show};
-use crate::views::keys::TopView;
+use crate::views::keys::{PAST_DENIALS, TopView};
 use crate::{connect, duration};
 
 /// The subcommands of `keys`.
@@ -60,8 +60,13 @@ pub async fn run(global: &Global, command: KeysCommand) -> Outcome {
     let mut query = TopQuery::default();
     (query.policy, query.denied) = (args.policy, args.denied);
     (query.window, query.count) = (Some(args.window), Some(args.count));
-    let view = TopView::new(connect::admin(global)?.keys_top(query).await?, args.denied);
+    let top = connect::admin(global)?.keys_top(query).await?;
+    let lacks_denials = args.denied && top.keys.is_empty();
+    let view = TopView::new(top, args.denied);
     show(global.output, &view)?;
+    if lacks_denials {
+        note(PAST_DENIALS);
+    }
     for address in &view.unreachable {
         note(&format!("quorate: warning: the node at {address} did not answer, so its counts are missing"));
     }

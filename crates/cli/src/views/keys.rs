@@ -188,6 +188,10 @@ pub(crate) fn units_used(report: &KeyReport) -> Option<u64> {
     is_known.then(|| counted.saturating_sub(forfeited))
 }
 
+/// The note beside an empty answer, which is no proof that nobody was denied.
+pub(crate) const PAST_DENIALS: &str = "quorate: a node forgets its counts and recent denials when it restarts; for past \
+                                       denials, search the logs of nodes that run with logging.denied_keys";
+
 /// Returns the line that helps an operator who named a key without state. `similar` are keys that may have been meant.
 pub(crate) fn spelling_hint(similar: &[String]) -> String {
     if similar.is_empty() {

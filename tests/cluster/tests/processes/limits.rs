@@ -83,9 +83,13 @@ async fn operator_finds_explains_and_helps_a_denied_key() {
 }
 
 fn finds_and_explains(operator: &Operator) {
+    let searches = [format!("explain {ALICE}"), "keys top --denied".into()];
+    let points_to_the_logs = |line: &String| operator.run(0, line).stderr.contains("logging.denied_keys");
+    assert!(searches.iter().all(points_to_the_logs));
     for code in [0, 0, 8, 8] {
         operator.run(code, &format!("check api {ALICE}"));
     }
+    assert!(!searches.iter().any(points_to_the_logs));
     operator.run(0, "check api bob\u{1b}[31m");
     let top = operator.json("keys top --denied --window 1h");
     let alice =
