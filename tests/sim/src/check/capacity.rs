@@ -9,7 +9,7 @@ use quorate_core::{
 };
 
 use super::whole::Full;
-use super::{CheckResult, Entry, named_keys};
+use super::{CheckResult, Entry};
 
 /// A generous bound on the bytes that one charge adds to a sliding log, or one operation to the idempotency records.
 /// A shard only estimates them beforehand, so it may exceed a bound or share by this much.
@@ -276,7 +276,7 @@ pub fn check_entry(
     if !before.has_shares || is_degraded || commands.iter().copied().any(takes_free_space) {
         return Ok(());
     }
-    let policies: BTreeSet<PolicyId> = commands.iter().flat_map(|it| named_keys(it)).map(|key| key.0).collect();
+    let policies: BTreeSet<PolicyId> = commands.iter().flat_map(|it| it.keys()).map(|key| key.0).collect();
     for ((budget, owner), held) in &after.held {
         let (used, bound) = after.totals[budget];
         // An owner may have grown just before a resize in the same entry.
@@ -357,14 +357,16 @@ mod tests {
         assert!(fits(1) && !fits(2), "a log needs bytes too");
     }
 
+    /// Returns a budget of 90 keys, of which policy 1 has `held`.
+    fn room(held: u64, others: u64) -> Room {
+        let mut room = Room { has_shares: true, ..Room::of(&filled(90)) };
+        room.totals.insert(Budget::Keys, (held + others, 90));
+        room.held.insert((Budget::Keys, Owner::Policy(PolicyId(1))), held);
+        room
+    }
+
     #[test]
     fn policy_that_grows_past_its_share_is_a_violation() {
-        let room = |held, others| {
-            let mut room = Room { has_shares: true, ..Room::of(&filled(90)) };
-            room.totals.insert(Budget::Keys, (held + others, 90));
-            room.held.insert((Budget::Keys, Owner::Policy(PolicyId(1))), held);
-            room
-        };
         let grows = |from, to, others| {
             check_entry(&room(from, others), &room(to, others), &entry(&[check(1, 3)]), &Applied::default(), &[], false)
                 .is_ok()
@@ -372,5 +374,16 @@ mod tests {
         assert!(grows(79, 80, 0) && !grows(80, 81, 0));
         assert!(grows(7, 8, 81) && !grows(8, 9, 81));
         assert!(grows(85, 85, 0), "state from before the upgrade stays");
+    }
+
+    #[test]
+    fn adjustment_takes_memory_as_a_check_does() {
+        let key = Fingerprint { table: 4, ring: 0 };
+        let adjust = |policy| ShardCommand::Adjust { policy: PolicyId(policy), key, units: 1, window: None };
+        let grows = |others, commands: &[ShardCommand]| {
+            check_entry(&room(8, others), &room(9, 80), &entry(commands), &Applied::default(), &[], false).is_ok()
+        };
+        assert!(grows(79, &[check(1, 3), adjust(2)]), "policy 1 grew while two keys stayed free");
+        assert!(!grows(80, &[adjust(1)]));
     }
 }
