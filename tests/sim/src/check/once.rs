@@ -76,6 +76,12 @@ fn has_short_ttl(attempt: &Attempt) -> bool {
     attempt.request_id().is_some_and(|id| id.ttl_us == Some(SHORT_TTL_US))
 }
 
+/// Returns whether `attempt` may have stored an answer for a short time, given that one was known from `stored_at` on.
+fn may_have_stored_briefly(attempt: &Attempt, stored_at: i64) -> bool {
+    // A node that resends a call after a failover gets a replay of the answer that the same call has stored.
+    has_short_ttl(attempt) && (!attempt.is_replayed || attempt.started_at < stored_at)
+}
+
 fn is_success(reply: &&Reply) -> bool {
     !matches!(reply, Reply::Failed { .. })
 }
@@ -139,7 +145,7 @@ impl<'a> Once<'a> {
         let Some(first) = times.iter().min().copied() else { return false };
         let answered = self.sends(request).filter(|attempt| attempt.reply.is_some());
         times.extend(answered.map(|attempt| EPOCH + attempt.ended_at + AHEAD_US));
-        self.sends(request).any(|attempt| has_short_ttl(attempt) && !attempt.is_replayed)
+        self.sends(request).any(|attempt| may_have_stored_briefly(attempt, self.stored_at(request)))
             && times.iter().any(|at| at - first >= SHORT_TTL_US as i64)
     }
 
@@ -447,5 +453,32 @@ impl<'a> Once<'a> {
             expected if expected == changed as usize => Ok(()),
             expected => Err(format!("it changed {expected} limits according to the reference model")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn replay(ttl_us: Option<u64>, started_at: i64) -> Attempt {
+        let request =
+            Request { key: "a".into(), identity: Identity::ExpiringId, method: Method::Adjust, limits: Vec::new() };
+        Attempt {
+            request: 0,
+            call: Call::Send(request, Some(v1::RequestId { id: "a".into(), ttl_us, retry: false, attempt: None })),
+            reply: Some(Reply::Adjusted(v1::LimitsAdjustResponse::default())),
+            is_replayed: true,
+            ended: None,
+            cluster_version: ShardVersion::NEWEST.get(),
+            started_at,
+            ended_at: started_at + 10,
+        }
+    }
+
+    #[test]
+    fn replay_sets_the_lifetime_only_if_it_began_before_the_first_answer() {
+        assert!(may_have_stored_briefly(&replay(Some(SHORT_TTL_US), 0), 10));
+        assert!(!may_have_stored_briefly(&replay(Some(SHORT_TTL_US), 20), 10));
+        assert!(!may_have_stored_briefly(&replay(None, 0), 10));
     }
 }
