@@ -63,7 +63,8 @@ impl Texts {
                     packer.refund(*place, &receipt_at(receipt, *at), &charges.iter().map(charge).collect::<Vec<_>>());
                 }
                 ShardCommand::Reserve { check, ttl } => {
-                    packer.reserve(*place, &check.limits.iter().map(limit).collect::<Vec<_>>(), *ttl);
+                    let limits: Vec<_> = check.limits.iter().map(limit).collect();
+                    packer.reserve_within(*place, &limits, *ttl, check.max_delay);
                 }
                 ShardCommand::Settle { receipt, at, ttl, charges, actual } => {
                     let settled: Vec<_> = charges.iter().map(charge).zip(actual.iter().copied()).collect();
@@ -76,7 +77,11 @@ impl Texts {
                 ShardCommand::CheckWithLimits { check, limits: brought, windows, ttl } => {
                     let limits: Vec<_> = check.limits.iter().map(limit).collect();
                     match ttl {
-                        Some(ttl) => packer.reserve_with_limits(*place, &limits, brought, *ttl),
+                        Some(ttl) => {
+                            packer.reserve_within(*place, &limits, *ttl, check.max_delay);
+                            packer
+                                .supply(brought.iter().map(|&limit| LimitOptions { limit, ..LimitOptions::default() }));
+                        }
                         None => packer.check_with_limits(*place, &limits, brought, check.peek, check.max_delay),
                     }
                     packer.supply_windows(windows.iter().copied());
@@ -100,7 +105,7 @@ impl Texts {
                 ShardCommand::CheckWithOptions { check, options, ttl, .. } => {
                     let limits: Vec<_> = check.limits.iter().map(limit).collect();
                     match ttl {
-                        Some(ttl) => packer.reserve(*place, &limits, *ttl),
+                        Some(ttl) => packer.reserve_within(*place, &limits, *ttl, check.max_delay),
                         None => packer.check(*place, &limits, check.peek, check.max_delay),
                     }
                     packer.supply(options.iter().copied());
@@ -114,7 +119,16 @@ impl Texts {
                 packer.identify(*place, found.request.clone().unwrap_or_default());
             }
         }
-        packer.pack(head)
+        let mut frame = packer.pack(head);
+        // The client's leases have no longest delay, so the packer takes none, but the wire can carry one.
+        for v1::Operation { place, operation } in &mut frame.operations {
+            if let Some(v1::operation::Operation::Reserve(reserve)) = operation
+                && let Some((_, ShardCommand::Lease { check, .. })) = commands.iter().find(|(at, _)| at == place)
+            {
+                reserve.max_delay_us = check.max_delay.map_or(0, |delay| delay.0 as u64 + 1);
+            }
+        }
+        frame
     }
 }
 
