@@ -77,7 +77,9 @@ impl Routes {
         mut queue: impl FnMut(ShardId) -> Arc<Queue>,
     ) -> Result<Arc<Routes>, TopologyError> {
         let secret: [u8; 16] = update.ring_secret.as_ref().try_into().map_err(|_| TopologyError::RingSecret)?;
-        let (policies, difference) = (update.policies.take(), update.policy_difference.take());
+        let policies = update.policies.take();
+        // A node sends only one of the two. Applying either by turns would let a repeated update change the policies.
+        let difference = update.policy_difference.take().filter(|_| policies.is_none());
         let mut topology = to_topology(update)?;
         if let Some(before) = before {
             if before.topology.cluster_id != topology.cluster_id {
