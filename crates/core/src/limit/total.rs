@@ -32,6 +32,15 @@ impl EffectiveLimit<'_> {
         }
     }
 
+    /// Returns whether the running total, if any, does not end before the key's previous window.
+    pub(crate) fn follows_previous_window(&self, state: &State) -> bool {
+        state.running().is_none_or(|running| {
+            let (total, algorithm) = self.total(state);
+            let end = total.recovered_at(&algorithm);
+            end <= Stamp(0) || running.not_before <= end
+        })
+    }
+
     /// Returns the units of the running total, if there is one and the build has debug assertions.
     #[inline]
     pub(super) fn debug_total(&self, state: &State, t: Stamp) -> Option<u64> {

@@ -153,8 +153,10 @@ pub(super) fn read_key(
         let assignment = shard.keys.member(&shard.keys.resolved(at, key, Cost::ZERO)).and_then(|it| it.current());
         // A foreign key is never evaluated, and its assignment may be gone.
         let is_possible = |policy| {
+            let limit = EffectiveLimit::of(policy, assignment);
             !shard.keys.owns(key.fingerprint)
-                || entry.state.is_possible(&EffectiveLimit::of(policy, assignment).base(), shard.stamp())
+                || (entry.state.is_possible(&limit.base(), shard.stamp())
+                    && limit.follows_previous_window(&entry.state))
         };
         if !shard.keys.installed.policy_in(at, entry.generation).is_some_and(is_possible) {
             return Ok(false);
