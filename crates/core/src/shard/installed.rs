@@ -85,14 +85,14 @@ impl InstalledPolicies {
         self.find(id).map(|at| &mut self.histories[at].past)
     }
 
-    /// Adds a policy's default state, and the units forfeited at the end of each past generation, from a snapshot taken
-    /// at `t`. Returns `false` if they do not fit the policy.
-    pub(crate) fn restore_forfeits(&mut self, id: PolicyId, default: State, forfeited: &[u64], t: Stamp) -> bool {
+    /// Adds a policy's default state, and the units forfeited at the end of each past generation, from a snapshot.
+    /// Returns `false` if they do not fit the policy.
+    pub(crate) fn restore_forfeits(&mut self, id: PolicyId, default: State, forfeited: &[u64]) -> bool {
         let Some(at) = self.find(id) else { return false };
         let history = &mut self.histories[at];
         history.default.start_restore(default);
         history.past.iter_mut().zip(forfeited).for_each(|(past, units)| past.forfeited = Portion::Units(*units));
-        history.past.len() == forfeited.len() && history.past.iter().all(|past| past.until <= t)
+        history.past.len() == forfeited.len()
     }
 
     /// Adds the fractions, in parts per million, that were forfeited at the end of a policy's past generations, from a

@@ -135,7 +135,7 @@ fn read_forfeits(shard: &mut Shard, from: &mut Reader<'_>) -> Result<bool, Decod
     let policy = PolicyId(from.uint32("a policy ID")?);
     let default = (from.flags(1, "a default state's flags")? == 1).then(|| get_state(from)).transpose()?;
     let forfeited = (0..from.count(1)?).map(|_| from.uint()).collect::<Result<Vec<_>, _>>()?;
-    Ok(shard.keys.installed.restore_forfeits(policy, default.unwrap_or(State::NEW), &forfeited, shard.stamp()))
+    Ok(shard.keys.installed.restore_forfeits(policy, default.unwrap_or(State::NEW), &forfeited))
 }
 
 fn put_escrow(out: &mut Vec<u8>, escrow: &Escrow) {

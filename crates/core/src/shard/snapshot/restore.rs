@@ -213,6 +213,9 @@ impl Restorer {
             return Err(SnapshotError::Inconsistent(inconsistency));
         }
         let t = shard.stamp();
+        if shard.keys.installed.histories().iter().flat_map(|it| &it.past).any(|past| past.until > t) {
+            return Err(SnapshotError::Inconsistent("a change of a policy after the snapshot's time"));
+        }
         if !shard.keys.installed.histories_mut().all(|(policy, it)| it.default.finish_restore(&policy.algorithm, t)) {
             return Err(SnapshotError::Inconsistent("invalid policy options or escrow"));
         }
