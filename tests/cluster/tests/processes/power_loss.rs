@@ -96,6 +96,10 @@ async fn replica_resets_if_the_majority_lost_committed_entries() {
     let mut draw = SeededRng(seed());
     let cluster = Cluster::planned(3).with_flags(&AT_INTERVALS).losing_power(draw.below(u64::MAX)).started();
     let mut audit = Audit::start(cluster).await;
+    // A check in flight gets no decision if its session is lost too. So wait until the client has its sessions, and
+    // apply a policy, which syncs the nodes' logs.
+    audit.answers(300).await;
+    apply(&audit.admin, &yearly("synced", 1)).await;
     let mut started_over = false;
     // Retry, because a node may happen to sync just before the power loss.
     for _ in 0..20 {
