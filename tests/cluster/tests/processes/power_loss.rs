@@ -5,6 +5,7 @@
 
 use std::process::Command;
 
+use quorate_client::admin::Admin;
 use quorate_tests::faults::faulty_node::Fault;
 use quorate_tests::harness::health::{agree, wait_for_leaders};
 use quorate_tests::harness::operator::{apply, yearly};
@@ -119,8 +120,26 @@ async fn replica_resets_if_the_majority_lost_committed_entries() {
         }
     }
     assert!(started_over, "no power loss made the majority lose committed entries");
+    // Until the last keeper hears from the new leader, it has the lost entries, perhaps up to the others' index.
+    all_apply_new_entries(&audit.admin).await;
     let (_cluster, admin, ..) = audit.close().await;
     agree(&admin).await;
+}
+
+/// Waits until the three replicas of each shard have applied an entry beyond the present end of all their logs.
+async fn all_apply_new_entries(admin: &Admin) {
+    let shards = || async {
+        let shards = admin.status().await.ok()?.shards;
+        (!shards.is_empty() && shards.iter().all(|shard| shard.replicas.len() == 3)).then_some(shards)
+    };
+    for before in until("all replicas report", shards).await {
+        let end = before.replicas.iter().map(|replica| replica.last_index).max().expect("the shard has replicas");
+        until("all replicas apply a new entry", || async {
+            let now = shards().await?.into_iter().find(|shard| shard.id == before.id)?;
+            now.replicas.iter().all(|replica| replica.applied_index > end).then_some(())
+        })
+        .await;
+    }
 }
 
 /// Waits until the shard answers a peek, and returns the answer. A status may still name the leader from before a restart.
