@@ -63,6 +63,8 @@ impl ShardVersion {
     pub(crate) const YIELDING_TOTALS: ShardVersion = ShardVersion(7);
     /// The first version that bounds the sweep by its work, and sums the digests of a bucket's reservations.
     pub const BOUNDED_STEPS: ShardVersion = ShardVersion(7);
+    /// The first version in which a key's boundary of void charges outlasts those from before its policy's capacity was lowered.
+    pub(crate) const LOWERED_CAPACITIES: ShardVersion = ShardVersion(7);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(7);
 

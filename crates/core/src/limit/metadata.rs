@@ -282,13 +282,12 @@ impl State {
         self.annotate().void.get_or_insert(VoidBefore::at(position));
     }
 
-    /// Keeps the key's own boundary of void charges until its usage under `algorithm` has recovered. A renewed permit keeps
-    /// its receipt, which the plan's boundary may void.
-    pub(crate) fn keep_void_while_used(&mut self, algorithm: &AlgorithmDef) {
+    /// Keeps the key's own boundary of void charges, if it has one, at least until that time.
+    pub(crate) fn keep_void_until(&mut self, until: Stamp) {
         if let State::WithMetadata(annotated) = self
             && let Some(void) = &mut annotated.void
         {
-            void.keep_until = void.keep_until.max(annotated.usage.recovered_at(algorithm));
+            void.keep_until = void.keep_until.max(until);
         }
     }
 

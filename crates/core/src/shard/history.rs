@@ -29,6 +29,8 @@ pub(crate) struct PolicyHistory {
     pub(crate) past: VecDeque<PastGeneration>,
     /// Charges before this log position are void (not refundable), because the algorithm, window or rate changed here.
     pub(crate) void_before: Position,
+    /// The time until which a charge from before a lowering of the capacity can be refunded, or 0. Its key may no longer show it.
+    pub(crate) refundable_until: Stamp,
     /// The state of the keys that are not in the table.
     pub(crate) default: DefaultState,
     pub(crate) plans: PlanHistory,
@@ -45,6 +47,7 @@ impl PolicyHistory {
             keys: 0,
             past,
             void_before: position,
+            refundable_until: Stamp(0),
             default,
             plans: PlanHistory::NEW,
             forfeited: ForfeitedFraction::default(),
@@ -101,7 +104,9 @@ impl PolicyHistory {
             let add = |hash: Hash, it: ForfeitedFraction| hash.word(it.ppm.into()).word(it.until.0 as u64);
             self.past_fractions().fold(Hash::of(Part::ForfeitedFraction).word(0).word(self.id.0.into()), add).end()
         });
-        forfeits.into_iter().chain(options).chain(plans).chain(fraction).chain(past_fractions)
+        let lowered = (self.refundable_until > Stamp(0))
+            .then(|| Hash::of(Part::LoweredCapacity).word(self.id.0.into()).word(self.refundable_until.0 as u64).end());
+        forfeits.into_iter().chain(options).chain(plans).chain(fraction).chain(past_fractions).chain(lowered)
     }
 
     /// Returns the fraction of each past generation, and then of each event in the plan history.

@@ -24,7 +24,7 @@ use crate::caps;
 use crate::digest::Hash;
 use crate::ids::{PolicyId, Position};
 use crate::limit::{EffectiveLimit, ForfeitedFraction, State};
-use crate::policy::{Assignment, Override, PolicyDef, PolicyDefs, Portion};
+use crate::policy::{AlgorithmDef, Assignment, Override, PolicyDef, PolicyDefs, Portion};
 use crate::units::Stamp;
 use crate::version::ShardVersion;
 
@@ -110,6 +110,11 @@ impl InstalledPolicies {
     /// Adds a policy's forfeited fraction from a snapshot. Returns `false` if the policy is not installed.
     pub(crate) fn restore_caller_forfeits(&mut self, id: PolicyId, forfeited: ForfeitedFraction) -> bool {
         self.find(id).map(|at| self.histories[at].forfeited = forfeited).is_some()
+    }
+
+    /// Raises the [`refundable_until`](PolicyHistory::refundable_until) of the policy at index `at`.
+    pub(crate) fn note_refundable_until(&mut self, at: usize, until: Stamp) {
+        self.histories[at].refundable_until = self.histories[at].refundable_until.max(until);
     }
 
     /// Adds a policy's [past fractions](PolicyHistory::past_fractions) from a snapshot. Returns `false` if they do not fit.
@@ -281,6 +286,34 @@ impl InstalledPolicies {
         catch_up(self.histories[at].since(generation), self.limit_for_change(at, assignment), state, t)
     }
 
+    /// Returns the time until which the charges in a `state` of `generation` can be refunded, if its
+    /// [migration](Self::migrate) at `t` lowers a token bucket's capacity. The smaller bucket forgets them sooner.
+    pub(crate) fn lowered_refundable_until(
+        &self,
+        at: usize,
+        assignment: Option<&Assignment>,
+        generation: u8,
+        state: &State,
+        t: Stamp,
+    ) -> Option<Stamp> {
+        let is_bucket = matches!(self.policy(at).algorithm, AlgorithmDef::TokenBucket { .. });
+        if self.version < ShardVersion::LOWERED_CAPACITIES || !is_bucket || !self.keeps_algorithm_since(at, generation)
+        {
+            return None;
+        }
+        let policies = self.histories[at].since(generation).map(|past| &past.policy).chain([self.policy(at)]);
+        let mut bases = policies.map(|policy| EffectiveLimit::of(policy, assignment).base());
+        let base = bases.next()?;
+        let old = state.algorithm(&base);
+        bases.find(|later| state.algorithm(later).size() < old.size())?;
+        let until = match old.has_same_pace(&base) {
+            true => state.usage().recovered_at(&old),
+            // Without its override, the key would judge these charges by the other rate.
+            false => t.saturating_add(base.refundable_for(old.size())),
+        };
+        (until > t).then_some(until)
+    }
+
     /// Counts one more key in `generation` of the policy. Returns `false` if that generation is not kept.
     pub(crate) fn count_key(&mut self, at: usize, generation: u8) -> bool {
         let count = self.count(at, generation);
@@ -408,7 +441,6 @@ impl InstalledPolicies {
 mod tests {
     use super::*;
     use crate::ids::PolicyVersion;
-    use crate::policy::AlgorithmDef;
     use crate::units::Micros;
 
     #[test]

@@ -80,7 +80,8 @@ impl Shard {
         let algorithm = self.keys.effective(&resolved).algorithm(&state);
         let is_renewed = state.usage_mut().renew(&algorithm, self.stamp(), receipt);
         if is_renewed && self.version() >= ShardVersion::KEPT_BOUNDARIES {
-            state.keep_void_while_used(&algorithm);
+            // A renewed permit keeps its receipt, which the plan's boundary may void.
+            state.keep_void_until(state.usage().recovered_at(&algorithm));
         }
         // A state with permits is stored outside its slot, so putting it back stores the change.
         self.keys.put_back(&resolved, state, origin);

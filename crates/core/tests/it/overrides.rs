@@ -230,6 +230,36 @@ fn charge_under_a_larger_bucket_stays_void_after_a_second_override() {
 }
 
 #[test]
+fn charge_from_before_a_lowered_capacity_stays_void_after_an_override() {
+    // The larger bucket takes 69 days to refill.
+    let larger = "algorithm = 'token_bucket', capacity = 1000000, refill = '10/m'";
+    for (version, remaining) in [(ShardVersion::CREDITS, 10), (ShardVersion::NEWEST, 0)] {
+        for (has_override_first, cost) in [(false, 1_000_000), (false, 500_000), (true, 1_000_000)] {
+            let mut fixture = Fixture::at(version, &[larger]);
+            if has_override_first {
+                fixture.operate(set_override(1, "refill = '1000/s'", None));
+                // The boundary of this change would outlast the refund.
+                fixture.now = 100 * DAY;
+            }
+            let (start, receipt) = (fixture.now, fixture.take(1, cost));
+            fixture.install(BUCKET);
+            fixture.now = start + DAY;
+            fixture.sweep();
+            assert_eq!(fixture.shard.keys(), u64::from(has_override_first));
+            fixture.operate(set_override(1, "refill = '1000/s'", Some(fixture.now + SECOND)));
+            fixture.now = start + 2 * DAY;
+            fixture.sweep();
+            fixture.take(1, 10);
+            fixture.refund(receipt, 1, cost);
+            assert_eq!(fixture.numbers(1), (10, remaining), "{version:?} {has_override_first} {cost}");
+            fixture.now = start + 71 * DAY;
+            fixture.sweep();
+            assert_eq!(fixture.shard.usage(), Usage::default());
+        }
+    }
+}
+
+#[test]
 fn reset_voids_a_charge_that_an_adjustment_and_a_refund_have_hidden() {
     for (version, remaining) in [(ShardVersion::SUBSCRIPTIONS, 2), (ShardVersion::NEWEST, 0)] {
         for policy in [WINDOW, LOG, COUNTER, DAILY] {

@@ -29,6 +29,7 @@ const CREDITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/
 const LOTS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/lots.tar.gz");
 const ROLLBACKS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/rollbacks.tar.gz");
 const HOLDERS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/holders.tar.gz");
+const LOWERED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/lowered.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 const DAY_US: i64 = 86_400_000_000;
 
@@ -742,4 +743,30 @@ fn write_holders_fixture() {
     let mut log = vec![ShardEntry::Upgrade(ShardVersion::HOLDERS), ShardEntry::Policies { stamp: Stamp(0), change }];
     log.extend(steps.map(|(id, step)| attempt_entry(id, step)));
     write(HOLDERS_FIXTURE, &log);
+}
+
+#[test]
+fn snapshot_in_the_lowered_fixture_keeps_a_forgotten_charge_void_after_an_override() {
+    let (_, mut restored) = verified(LOWERED_FIXTURE);
+    assert_eq!(restored.keys(), 0);
+    let (policy, key) = (PolicyId(1), subject::fingerprint(0, 0));
+    let mut value = Override::new(subject::key_text(0));
+    (value.refill, value.until) = (Some(Rate { units: 1, period: Micros(1_000) }), Some(Stamp(1)));
+    let charges = [Charge { policy, key, cost: Cost::new(50).expect("the cost is valid"), mark: None }].into();
+    let commands = [
+        (0, ShardCommand::SetOverride { policy, key, value: value.into(), top_up: false }),
+        (10, ShardCommand::Adjust { policy, key, units: 2, window: None }),
+        (10, ShardCommand::Refund { receipt: Position { index: Index(3), place: 0 }, at: Stamp(0), charges }),
+    ];
+    for (index, (day, command)) in (6..).map(Index).zip(commands) {
+        let answer = restored.apply_command(Term(1), index, Stamp(day * DAY_US), &command).answer;
+        assert!(!matches!(answer, Answer::Refused(_)), "{answer:?}");
+    }
+    assert_eq!(restored.key_status(restored.stamp(), policy, key).expect("the policy exists").remaining, 0);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/lowered.tar.gz"]
+fn write_lowered_fixture() {
+    write(LOWERED_FIXTURE, &quorate_law::lowered_log().0);
 }

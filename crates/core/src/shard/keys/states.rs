@@ -115,12 +115,26 @@ impl Keys {
         };
         if !self.installed.is_current(at, origin.generation, &state, t) {
             let totals = state.record().map_or(0, |record| record.ended.len());
+            self.note_lowered_capacity(resolved, origin.generation, &mut state, t);
             state = self.installed.migrate(at, self.assignment(resolved), origin.generation, state, t);
             if let Some(record) = state.record_mut().filter(|record| record.ended.len() > totals) {
                 self.make_space_for_total(at, record);
             }
         }
         Loaded { state, origin: Some(origin) }
+    }
+
+    /// Makes a boundary of void charges outlast the charges in a `state` of `generation`, if the capacity has fallen since.
+    #[cold]
+    fn note_lowered_capacity(&mut self, resolved: &ResolvedLimit, generation: u8, state: &mut State, t: Stamp) {
+        let (at, assignment) = (resolved.policy_index, self.assignment(resolved));
+        let Some(until) = self.installed.lowered_refundable_until(at, assignment, generation, state, t) else { return };
+        if state.overridden().is_some_and(|value| value.sets_pace()) {
+            state.keep_void_until(until);
+        } else {
+            // The key may be dropped before it gets a boundary.
+            self.installed.note_refundable_until(at, until);
+        }
     }
 
     /// Returns the time from which a limit's idle key can be dropped, or loses an annotation, if it has `state` in the
@@ -144,6 +158,7 @@ impl Keys {
             {
                 state.adopt_void(self.installed.void_before(resolved.policy_index, self.member(resolved)));
             }
+            state.keep_void_until(self.installed.histories()[resolved.policy_index].refundable_until);
             state = state.tidy(&self.base(resolved), self.installed.policy(resolved.policy_index), self.stamp);
         }
         if let State::HeldBucket(bucket) = state.usage_mut()

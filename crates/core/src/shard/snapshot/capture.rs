@@ -9,7 +9,7 @@ use super::sections::{
     PLANNED_KEYS, POLICIES, RESETS, SCOPED_TIMELINES, SESSIONS, VERSION, VERSION_6, VERSION_7, put_frame, put_head,
     put_policies, put_session,
 };
-use super::{escrow, fractions, idempotency, lineage, past_options, plans};
+use super::{escrow, fractions, idempotency, lineage, lowered_capacities, past_options, plans};
 use crate::codec::entry::put_lag;
 use crate::codec::fields::{put_key, put_position};
 use crate::digest::Digest;
@@ -131,6 +131,7 @@ impl CapturedState {
             blocks.flush(VERSION_7)?;
             idempotency::write_attempts(&mut blocks, shard)?;
             keys.write(&mut blocks, ORDERED_KEYS)?;
+            lowered_capacities::write(&mut blocks, shard)?;
         }
         blocks.payload.extend_from_slice(&keys.omitted.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

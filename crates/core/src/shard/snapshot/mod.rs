@@ -33,6 +33,7 @@ mod fractions;
 mod idempotency;
 mod keys;
 mod lineage;
+mod lowered_capacities;
 mod past_options;
 mod plans;
 mod restore;

@@ -6,6 +6,7 @@ use super::block::{BlockReader, FIRST_STRICT_VERSION, FIRST_VERSION_WITH_CURRENT
 use super::error::SnapshotError;
 use super::fractions::read_past_fractions;
 use super::keys::{OmittedKeys, read_key};
+use super::lowered_capacities::read_lowered_capacity;
 use super::past_options::read_past_options;
 use super::sections::{
     ANNOTATED_KEYS, ASSIGNMENT_HEAD, ASSIGNMENTS, CALLER_FORFEITS, COMPACT_RECORDS, END, ESCROW, ESCROW_POLICIES,
@@ -15,7 +16,7 @@ use super::sections::{
 };
 use super::sections::{
     ATTEMPTS, CORRECTIONS, CREDIT_OPTIONS, CREDIT_PAST_OPTIONS, CREDITED_KEYS, FINAL_OPTIONS, FINAL_PAST_OPTIONS, LAG,
-    MEMBER_SWEEP, ORDERED_KEYS, SCOPED_TIMELINES, TIMELINES, VERSION_6, VERSION_7,
+    LOWERED_CAPACITIES, MEMBER_SWEEP, ORDERED_KEYS, SCOPED_TIMELINES, TIMELINES, VERSION_6, VERSION_7,
 };
 use super::{escrow, idempotency, lineage, plans};
 use crate::codec::entry::get_lag;
@@ -147,7 +148,7 @@ impl Restorer {
                 }
             }
             PAST_OPTIONS | ANNOTATED_KEYS | LATER_PAST_OPTIONS | PLANNED_KEYS | PAST_FRACTIONS | FINAL_KEYS
-            | FINAL_PAST_OPTIONS | CREDIT_PAST_OPTIONS | CREDITED_KEYS | ORDERED_KEYS => {
+            | FINAL_PAST_OPTIONS | CREDIT_PAST_OPTIONS | CREDITED_KEYS | ORDERED_KEYS | LOWERED_CAPACITIES => {
                 let version = match section {
                     VERSION_7.. => ShardVersion::PARTIAL_VOIDS,
                     VERSION_6.. => ShardVersion::CREDITS,
@@ -162,6 +163,7 @@ impl Restorer {
                             read_past_options(shard, from)?
                         }
                         PAST_FRACTIONS => read_past_fractions(shard, from)?,
+                        LOWERED_CAPACITIES => read_lowered_capacity(shard, from)?,
                         _ => read_key(shard, from, section, &mut self.omitted)?,
                     };
                     if !fits || shard.version() < version {
