@@ -2,8 +2,8 @@ apiVersion: v2
 name: quorate
 description: A Raft-replicated rate limiter, with a gateway for Envoy, HTTP and forward auth
 type: application
-version: 0.6.0
-appVersion: "0.6.0"
+version: 0.7.0
+appVersion: "0.7.0"
 kubeVersion: ">=1.28.0-0"
 home: https://github.com/quorate/quorate
 sources:
