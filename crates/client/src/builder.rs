@@ -19,7 +19,7 @@ use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
 use crate::local::denial_cache::DenialCache;
 use crate::local::denied_keys::DeniedKeys;
-use crate::local::fallback::{FallbackOverrides, Fallbacks};
+use crate::local::fallback::{FallbackSettings, Fallbacks};
 use crate::local::in_flight::InFlightLimit;
 use crate::task::Runtime;
 use crate::telemetry::observe;
@@ -52,8 +52,7 @@ pub struct ClientBuilder {
     connect_timeout: Duration,
     remember_denials: Duration,
     lease_lifetime: Duration,
-    overrides: FallbackOverrides,
-    lost_policies_as_outage: bool,
+    fallbacks: FallbackSettings,
     max_in_flight: Option<usize>,
     queue: usize,
     grpc: Grpc,
@@ -75,8 +74,7 @@ impl Default for ClientBuilder {
             connect_timeout: caps::CONNECT_TIMEOUT,
             remember_denials: caps::DENIAL_CACHE_TTL,
             lease_lifetime: caps::LEASE_LIFETIME,
-            overrides: FallbackOverrides::new(),
-            lost_policies_as_outage: false,
+            fallbacks: FallbackSettings::default(),
             max_in_flight: None,
             queue: 0,
             grpc: Grpc::default(),
@@ -178,9 +176,25 @@ impl ClientBuilder {
     /// # let _ = builder;
     /// ```
     pub fn on_unavailable(mut self, policy: impl Into<String>, setting: OnUnavailable) -> Self {
-        if self.overrides.len() <= caps::FALLBACK_OVERRIDES {
-            self.overrides.insert(policy.into(), setting);
+        if self.fallbacks.overrides.len() <= caps::FALLBACK_OVERRIDES {
+            self.fallbacks.overrides.insert(policy.into(), setting);
         }
+        self
+    }
+
+    /// Makes `policies` fail open until the client has first reached the cluster, so that a service that
+    /// [starts during an outage](Self::connect_lazily) serves its requests. From then on, each policy's own
+    /// `on_unavailable` decides. List only policies that do not fail closed.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// let builder = quorate_client::Client::builder().fail_open_until_connected(["per-user", "global"]);
+    /// # let _ = builder;
+    /// ```
+    pub fn fail_open_until_connected(mut self, policies: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let policies = policies.into_iter().take(caps::FALLBACK_OVERRIDES + 1);
+        self.fallbacks.open_until_connected.extend(policies.map(Into::into));
         self
     }
 
@@ -267,8 +281,8 @@ impl ClientBuilder {
     ///
     /// Until the first topology arrives, calls wait for it within their deadlines. Once the
     /// [`connect_timeout`](Self::connect_timeout) has passed, they stop waiting. The client does not know the policies'
-    /// own `on_unavailable` settings yet, so a check is allowed only if the check itself or
-    /// [`on_unavailable`](Self::on_unavailable) specifies `fail_open` for all of its policies. Otherwise it fails with
+    /// own `on_unavailable` settings yet, so a check is allowed only if the check itself, [`on_unavailable`](Self::on_unavailable)
+    /// or [`fail_open_until_connected`](Self::fail_open_until_connected) opens all of its policies. Otherwise it fails with
     /// [`ErrorKind::Unavailable`]. While the nodes refuse this client, every call fails with [`ErrorKind::Forbidden`].
     ///
     /// # Errors
@@ -279,10 +293,9 @@ impl ClientBuilder {
     ///
     /// ```no_run
     /// # async fn f() -> Result<(), quorate_client::Error> {
-    /// use quorate_client::{Client, OnUnavailable};
-    /// let client = Client::builder()
+    /// let client = quorate_client::Client::builder()
     ///     .endpoints(["10.0.0.1:7600", "10.0.0.2:7600", "10.0.0.3:7600"])
-    ///     .on_unavailable("per-user", OnUnavailable::FailOpen)
+    ///     .fail_open_until_connected(["per-user"])
     ///     .connect_lazily()?;
     /// # drop(client); Ok(()) }
     /// ```
@@ -309,8 +322,9 @@ impl ClientBuilder {
     /// A policy is lost if the cluster has no policies at all, or has replaced one that had it. The check is then allowed if
     /// all its limits fail open: by the call's setting, [this builder's](Self::on_unavailable), or the policy's last known
     /// one. Otherwise it fails with [`ErrorKind::Unavailable`]. Any other unknown name stays an error.
-    pub fn lost_policies_as_outage(self, is_outage: bool) -> Self {
-        ClientBuilder { lost_policies_as_outage: is_outage, ..self }
+    pub fn lost_policies_as_outage(mut self, is_outage: bool) -> Self {
+        self.fallbacks.lost_policies_as_outage = is_outage;
+        self
     }
 
     /// Sends the unary calls to `nodes`.
@@ -364,10 +378,10 @@ impl ClientBuilder {
         let endpoints = address::endpoints(&self.endpoints)?;
         let deadline = response_timeout(self.deadline);
         let in_flight_limit = self.max_in_flight.map(|calls| InFlightLimit::new(calls, self.queue)).transpose()?;
-        validate_overrides(&self.overrides)?;
+        validate_fallbacks(&self.fallbacks)?;
         self.grpc.credentials.validate()?;
         observe::describe();
-        let fallbacks = Fallbacks::new(self.overrides, self.lost_policies_as_outage, Jitter::seeded(!seed));
+        let fallbacks = Fallbacks::new(self.fallbacks, Jitter::seeded(!seed));
         let denial_cache = DenialCache::new(self.remember_denials, seed, Arc::clone(&wire));
         let engine = engine::start(Arc::clone(&wire), endpoints.clone(), seed, deadline, self.connect_timeout);
         let pool = Pool::new(endpoints, self.grpc.credentials, Runtime::current(engine.changes.clone()), seed);
@@ -405,8 +419,10 @@ fn connect_error(endpoints: &[String], within: Duration, endpoint_errors: &str) 
 }
 
 /// Rejects too many overrides, and shares that would be invalid in a policy.
-fn validate_overrides(overrides: &FallbackOverrides) -> Result<(), Error> {
-    if overrides.len() > caps::FALLBACK_OVERRIDES {
+fn validate_fallbacks(
+    FallbackSettings { overrides, open_until_connected, .. }: &FallbackSettings,
+) -> Result<(), Error> {
+    if overrides.len().max(open_until_connected.len()) > caps::FALLBACK_OVERRIDES {
         let text = format!(
             "on_unavailable is set for more than {} policies; set it in the policies themselves",
             caps::FALLBACK_OVERRIDES

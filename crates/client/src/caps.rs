@@ -292,6 +292,8 @@ pub(crate) const LOCAL_LOG_BYTES: u64 = 8 << 20;
 /// Minimum interval between log messages that many requests can trigger, such as degraded decisions of one policy or
 /// errors in a layer.
 pub(crate) const LOG_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between warnings about the same mistake in a service's set-up.
+pub(crate) const SETUP_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout of a false-positive report, and the maximum bytes of its note.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const REPORT_NOTE_BYTES: usize = 1_024;
@@ -319,10 +321,9 @@ pub(crate) const FORWARDED_HOPS: usize = 32;
 /// full.
 #[cfg(feature = "tower")]
 pub(crate) const FORWARDED_BYTES: usize = 64 << 10;
-/// Minimum interval between warnings that a proxy is charged for its clients. It is long because a proxy's own health
-/// checks cause the warning too.
+/// Requests with credentials that a layer serves without ever finding a limit's key, after which it warns.
 #[cfg(feature = "tower")]
-pub(crate) const PROXY_LOG_INTERVAL: Duration = Duration::from_secs(60);
+pub(crate) const KEYLESS_REQUESTS: u32 = 10;
 /// Maximum keys for verifying signed identities.
 #[cfg(feature = "tower")]
 pub(crate) const SIGNING_KEYS: usize = 16;

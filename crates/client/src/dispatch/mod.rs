@@ -281,6 +281,11 @@ impl Dispatcher {
                 self.remember_lockouts(spec, decision);
             }
         }
+        if (self.fallbacks.may_choose_local(options) || self.involves(spec, Property::LocalFallback))
+            && let Some(routes) = self.engine.routes.load().as_ref()
+        {
+            self.fallbacks.review_shares(routes, spec, options);
+        }
         observe::check_finished(start, spec, &result);
         result
     }

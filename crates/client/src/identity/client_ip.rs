@@ -6,14 +6,13 @@ use std::sync::Arc;
 
 use http::header::{FORWARDED, HeaderName};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use tokio::time::Instant;
 
 use super::forwarded::{self, Syntax, forwarded_address, from_the_right};
 use super::headers::{header_name, single_value};
 use super::peer::{NO_PEER_ADVICE, peer};
 use super::{Identify, IdentityError, Parts};
 use crate::caps;
-use crate::telemetry::log_sampler::LogSampler;
+use crate::telemetry::setup::{self, SetupLog};
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
@@ -23,7 +22,7 @@ const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 /// The forwarding header is read from right to left, skipping trusted proxies. The first untrusted address is the
 /// client. Everything to its left is under the client's control and is ignored. If a trusted proxy forwarded nothing, or
 /// something other than an address (`unknown`, `_hidden`), the proxy's own address is used for its clients. Each of the
-/// two cases logs a warning, at most once a minute.
+/// two cases logs a warning, at most once a minute. So does a peer in a private network that sends the header, but is not trusted.
 ///
 /// An address may have quotes, a port, and for IPv6 brackets and a zone. Without brackets, a port of up to four digits
 /// after a shortened IPv6 address (`2001:db8::9:4711`) reads as the address's last group.
@@ -53,15 +52,16 @@ pub struct ClientIp {
     v4_prefix: u8,
     v6_prefix: u8,
     local_proxy: bool,
-    missing_log: Arc<LogSampler>,
-    unreadable_log: Arc<LogSampler>,
+    /// The sampler of each kind of [`Unknown`].
+    logs: Arc<[SetupLog; 3]>,
 }
 
-/// The reason why the client behind a trusted proxy is unknown.
+/// The reason why the client behind a proxy is unknown.
 #[derive(Clone, Copy)]
 enum Unknown {
     Missing,
     Unreadable,
+    Untrusted,
 }
 
 #[derive(Clone, Debug)]
@@ -80,8 +80,7 @@ impl ClientIp {
             v4_prefix: 32,
             v6_prefix: 64,
             local_proxy: false,
-            missing_log: Arc::default(),
-            unreadable_log: Arc::default(),
+            logs: Arc::default(),
         }
     }
 
@@ -150,7 +149,11 @@ impl ClientIp {
     fn find(&self, request: &Parts) -> (Option<IpAddr>, Option<Unknown>) {
         let peer = peer(&request.extensions);
         match peer {
-            Some(peer) if !self.trusts(peer) => return (Some(peer), None),
+            Some(peer) if !self.trusts(peer) => {
+                // Anyone on the internet can send the header, so only a private peer suggests a proxy.
+                let is_proxy = is_private(peer) && request.headers.contains_key(self.header());
+                return (Some(peer), is_proxy.then_some(Unknown::Untrusted));
+            }
             None if !self.local_proxy => return (None, None),
             _ => {}
         }
@@ -176,20 +179,36 @@ impl ClientIp {
 
     /// Warns that `proxy` is charged for a client. The header's value is left out, because it may identify the client.
     fn warn_about_proxy(&self, proxy: IpAddr, why: Unknown) {
-        let (log, problem) = match why {
-            Unknown::Missing => (&self.missing_log, "forwarded no address"),
-            Unknown::Unreadable => (&self.unreadable_log, "forwarded something other than one IP address"),
+        let Some(before) = self.logs[why as usize].sample() else { return };
+        let header = self.header();
+        let problem = match why {
+            Unknown::Missing => "forwarded no address",
+            Unknown::Unreadable => "forwarded something other than one IP address",
+            Unknown::Untrusted => {
+                tracing::warn!(
+                    target: setup::TARGET,
+                    %proxy,
+                    %header,
+                    before,
+                    "a peer forwards addresses, but is not a trusted proxy, so all its callers share one limit; if it is \
+                     your proxy, add it to the trusted proxies"
+                );
+                return;
+            }
         };
-        if let Some(before) = log.sample_every(caps::PROXY_LOG_INTERVAL, Instant::now()) {
-            let (Source::One(header) | Source::List(header, _)) = &self.source;
-            tracing::warn!(
-                %proxy,
-                %header,
-                before,
-                "a trusted proxy {problem}, so all such requests share the proxy's limit; unless they are the proxy's \
-                 own, make it write the client's address to this header"
-            );
-        }
+        tracing::warn!(
+            target: setup::TARGET,
+            %proxy,
+            %header,
+            before,
+            "a trusted proxy {problem}, so all such requests share the proxy's limit; unless they are the proxy's \
+             own, make it write the client's address to this header"
+        );
+    }
+
+    fn header(&self) -> &HeaderName {
+        let (Source::One(header) | Source::List(header, _)) = &self.source;
+        header
     }
 
     fn trusts(&self, address: IpAddr) -> bool {
@@ -213,6 +232,17 @@ impl Identify for ClientIp {
 
     fn lacks(&self, request: &Parts) -> Option<Cow<'static, str>> {
         peer(&request.extensions).is_none().then_some(Cow::Borrowed(NO_PEER_ADVICE))
+    }
+}
+
+/// Returns whether `address` cannot come from the internet. That includes 100.64.0.0/10, which many clusters use for pods.
+fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(v4) => {
+            let is_shared = matches!(v4.octets(), [100, 64..=127, ..]);
+            v4.is_private() || v4.is_loopback() || v4.is_link_local() || is_shared
+        }
+        IpAddr::V6(v6) => v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local(),
     }
 }
 

@@ -2,3 +2,4 @@
 
 pub(crate) mod log_sampler;
 pub(crate) mod observe;
+pub(crate) mod setup;

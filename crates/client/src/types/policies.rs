@@ -35,15 +35,18 @@ pub(crate) enum Property {
     Concurrency,
     /// The policy has `block_for`, so a denial can change the key's state.
     Blocking,
+    /// The policy falls back to a local share.
+    LocalFallback,
 }
 
 impl Property {
-    const ALL: [Property; 2] = [Property::Concurrency, Property::Blocking];
+    const ALL: [Property; 3] = [Property::Concurrency, Property::Blocking, Property::LocalFallback];
 
     fn is_in(self, policy: &PolicyDef) -> bool {
         match self {
             Property::Concurrency => policy.algorithm.is_concurrency(),
             Property::Blocking => policy.block_for.is_some(),
+            Property::LocalFallback => matches!(policy.on_unavailable, OnUnavailable::Local { .. }),
         }
     }
 }

@@ -14,8 +14,9 @@
 
 mod limiter;
 mod share;
+mod zero_share;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use quorate_core::{CommandResult, Micros, Mode, OnUnavailable, PolicyDef, PolicyId, PolicyVersion, Receipt};
@@ -23,6 +24,7 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use self::limiter::LocalLimiter;
+use self::zero_share::ZeroShares;
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::error::{Error, ErrorKind};
@@ -82,24 +84,33 @@ pub(crate) struct FallbackOptions {
     pub(crate) reserve: Option<Micros>,
 }
 
-/// The builder's `on_unavailable` overrides, by policy name.
-pub(crate) type FallbackOverrides = HashMap<String, OnUnavailable>;
+/// The builder's settings for outages.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FallbackSettings {
+    /// The settings that replace the policies' own, by policy name.
+    pub(crate) overrides: HashMap<String, OnUnavailable>,
+    /// The policies that fail open while the client knows no policy.
+    pub(crate) open_until_connected: HashSet<String>,
+    pub(crate) lost_policies_as_outage: bool,
+}
 
 /// Decides the checks that the cluster does not answer.
 #[derive(Debug)]
 pub(crate) struct Fallbacks {
-    overrides: FallbackOverrides,
-    lost_policies_as_outage: bool,
+    settings: FallbackSettings,
+    has_local_override: bool,
     local: LocalLimiter,
+    zero_shares: ZeroShares,
     log: PolicyLogSamplers,
 }
 
 impl Fallbacks {
-    pub(crate) fn new(overrides: FallbackOverrides, lost_policies_as_outage: bool, mut jitter: Jitter) -> Self {
+    pub(crate) fn new(settings: FallbackSettings, mut jitter: Jitter) -> Self {
         Fallbacks {
-            overrides,
-            lost_policies_as_outage,
+            has_local_override: settings.overrides.values().any(|it| matches!(it, OnUnavailable::Local { .. })),
+            settings,
             local: LocalLimiter::new(&mut jitter),
+            zero_shares: ZeroShares::default(),
             log: PolicyLogSamplers::default(),
         }
     }
@@ -109,9 +120,25 @@ impl Fallbacks {
         &self.local.lockouts
     }
 
-    /// Returns the names of the policies that the builder has overridden.
+    /// Returns the names of the policies for which the builder has a setting.
     pub(crate) fn overridden(&self) -> impl Iterator<Item = &str> {
-        self.overrides.keys().map(String::as_str)
+        self.settings.overrides.keys().chain(&self.settings.open_until_connected).map(String::as_str)
+    }
+
+    /// Returns whether the builder or the call may have chosen `local` for a policy that has another setting.
+    #[inline]
+    pub(crate) fn may_choose_local(&self, options: FallbackOptions) -> bool {
+        self.has_local_override || options.fallback == Some(Fallback::Local)
+    }
+
+    /// Warns about each policy of `spec` whose local share is 0.
+    #[cold]
+    pub(crate) fn review_shares(&self, routes: &Routes, spec: &CheckSpec<'_>, options: FallbackOptions) {
+        for policy in spec.limits.iter().filter_map(|limit| routes.policies.named(limit.policy)) {
+            if self.fallback(policy, options) == Fallback::Local {
+                self.zero_shares.review(policy, self.on_unavailable(policy), routes.topology.clients_of(policy.id));
+            }
+        }
     }
 
     /// Returns whether the fallback could allow `spec`, that is, whether none of its enforced policies fails closed.
@@ -192,14 +219,15 @@ impl Fallbacks {
     }
 
     /// Like [`decide`](Self::decide), before the first topology has arrived. The policies are unknown, so only
-    /// overrides count, and only `fail_open` can allow the check: an unknown limit has no local share.
+    /// the builder's settings count, and only `fail_open` can allow the check: an unknown limit has no local share.
     pub(crate) fn decide_without_topology(
         &self,
         spec: &CheckSpec<'_>,
         options: FallbackOptions,
         error: Error,
     ) -> Result<Decision, Error> {
-        self.fail_open_by_name(spec, options, error, |_| None)
+        let assumed = |name: &str| self.settings.open_until_connected.contains(name).then_some(OnUnavailable::FailOpen);
+        self.fail_open_by_name(spec, options, error, assumed)
     }
 
     /// Like [`decide`](Self::decide), for a check that has failed for an unknown policy. That is an outage only if the builder
@@ -216,7 +244,7 @@ impl Fallbacks {
         let mut unknown = spec.limits.iter().map(|limit| limit.policy).filter(|name| policies.find(name).is_none());
         let is_lost = |name: &str| has_none || lost.get(name).is_some();
         let first = match unknown.next() {
-            Some(first) if self.lost_policies_as_outage && is_lost(first) && unknown.all(is_lost) => first,
+            Some(first) if self.settings.lost_policies_as_outage && is_lost(first) && unknown.all(is_lost) => first,
             _ => return Err(error),
         };
         let text = format!("the cluster has lost the policy {first:?}; apply the policies, or restore a backup");
@@ -237,7 +265,8 @@ impl Fallbacks {
         error: Error,
         own_setting: impl Fn(&str) -> Option<OnUnavailable>,
     ) -> Result<Decision, Error> {
-        let by_name = |name: &str| self.overrides.get(name).copied().or_else(|| own_setting(name)).map(Fallback::from);
+        let by_name =
+            |name: &str| self.settings.overrides.get(name).copied().or_else(|| own_setting(name)).map(Fallback::from);
         let setting =
             |limit: &Limit<'_>| options.fallback.or_else(|| by_name(limit.policy)).unwrap_or(Fallback::FailClosed);
         if !error.kind().is_unavailable() || spec.limits.iter().any(|limit| setting(limit) != Fallback::FailOpen) {
@@ -265,7 +294,7 @@ impl Fallbacks {
 
     /// Returns the builder's override for `policy`, or else the policy's own setting.
     fn on_unavailable(&self, policy: &PolicyDef) -> OnUnavailable {
-        self.overrides.get(&policy.name).copied().unwrap_or(policy.on_unavailable)
+        self.settings.overrides.get(&policy.name).copied().unwrap_or(policy.on_unavailable)
     }
 }
 
