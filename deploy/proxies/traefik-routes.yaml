@@ -16,7 +16,7 @@ http:
         #accessControlAllowOriginList: [https://app.example]
         #accessControlAllowMethods: [GET, POST, PUT, PATCH, DELETE]
         #accessControlAllowHeaders: [Authorization, Content-Type, X-Api-Key]
-        #accessControlExposeHeaders: [Retry-After]
+        #accessControlExposeHeaders: [Retry-After, X-RateLimit-Limit, X-RateLimit-Remaining, X-RateLimit-Reset]
     # A load balancer passes on a caller's own values of these headers. Traefik fills in those that are absent.
     quorate-headers:
       headers:

@@ -19,6 +19,7 @@ LOGIN_LIMIT, LOGIN_WINDOW_SECONDS = 5, 900
 
 # As in the proxies' optional settings.
 ORIGIN = "https://app.example"
+EXPOSED = "Retry-After,X-RateLimit-Limit,X-RateLimit-Remaining,X-RateLimit-Reset"
 
 EXCESS = 10
 CALLERS = 16
@@ -135,6 +136,20 @@ def odd_queries_pass(deployment: Deployment) -> None:
         expect(query[:20], send(deployment.proxy_ports[0], "GET", f"/items?{query}").status, 200)
 
 
+def odd_headers_pass_or_are_the_callers_error(deployment: Deployment) -> None:
+    def status(port: int, headers: dict[str, str]) -> int:
+        return send(port, "GET", "/api/orders", headers, source="127.9.9.5").status
+
+    for port in deployment.proxy_ports:
+        for name in ["Cookie", "X-Api-Key", "Authorization", "User-Agent", "X-Forwarded-For"]:
+            for byte in "\x01\x1b\x7f":
+                expect(f"{name} with {byte!r}", status(port, {name: f"a={byte}b"}), 400)
+            for value in ["a=\tb", "a=\xc3\xa9", "", "a=" + "b" * 7000]:
+                expect(f"{name}: {value[:9]!r}", status(port, {name: value}), 200)
+        expect("300 headers", status(port, {f"X-{number}": "1" for number in range(300)}), 431)
+        expect("a request after them", status(port, {}), 200)
+
+
 def preflights_are_not_charged_to_the_request(deployment: Deployment) -> None:
     port, source = deployment.proxy_ports[0], "127.9.9.3"
     preflight = {"Origin": ORIGIN, "Access-Control-Request-Method": "POST"}
@@ -147,7 +162,8 @@ def web_page_can_read_a_denial(deployment: Deployment) -> None:
     port = deployment.proxy_ports[1]
     *_, denied = (send(port, "POST", "/login", {"Origin": ORIGIN}, source="127.9.9.4") for _ in range(LOGIN_LIMIT + 1))
     expect_denial("a login from a web page", denied, LOGIN_WINDOW_SECONDS)
-    expect("its CORS headers", (denied.allowed_origin, denied.exposed_headers), (ORIGIN, "Retry-After"))
+    exposed = (denied.exposed_headers or "").replace(" ", "")
+    expect("its CORS headers", (denied.allowed_origin, exposed), (ORIGIN, EXPOSED))
 
 
 def long_delay_is_a_denial(deployment: Deployment) -> None:
@@ -176,6 +192,7 @@ FORWARD_AUTH_STEPS = [
     long_delay_is_a_denial,
     rewrite_does_not_hide_the_path,
     odd_queries_pass,
+    odd_headers_pass_or_are_the_callers_error,
     large_upload_passes,
 ]
 
