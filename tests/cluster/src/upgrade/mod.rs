@@ -44,9 +44,27 @@ pub enum Step {
 pub fn steps(release: Release) -> &'static [Step] {
     match release {
         Release::V0_1_0 => FROM_0_1_0,
-        Release::V0_2_0 | Release::V0_3_0 | Release::V0_4_0 | Release::V0_5_0 => FROM_LATER_RELEASES,
+        _ if has_newest_version(release) => AT_THE_SAME_VERSION,
+        Release::V0_2_0 | Release::V0_3_0 | Release::V0_4_0 | Release::V0_5_0 | Release::V0_6_0 => FROM_LATER_RELEASES,
     }
 }
+
+fn has_newest_version(release: Release) -> bool {
+    release.cluster_version() == quorate_node::control::COMMANDS_VERSION
+}
+
+/// There is no version to raise, so the release can always come back.
+const AT_THE_SAME_VERSION: &[Step] = &[
+    Step::VersionIsUnchanged,
+    Step::Restart(Build::Current),
+    Step::OldClientsAreCounted,
+    Step::RaiseVersion,
+    Step::VersionIsUnchanged,
+    Step::Restart(Build::Released),
+    Step::VersionIsUnchanged,
+    Step::Restart(Build::Current),
+    Step::OldClientsAreCounted,
+];
 
 const FROM_0_1_0: &[Step] = &[
     Step::VersionIsUnchanged,
@@ -123,6 +141,7 @@ async fn restart(trial: &mut Trial, build: Build) {
         trial.verify_tools(node).await;
         // Without a current node, the newest version that the nodes support is the one that a cluster already has.
         if trial.has_node_of(Build::Released)
+            && !has_newest_version(trial.release())
             && (trial.has_node_of(Build::Current) || trial.release() == Release::V0_1_0)
         {
             let refused = trial.tool(Build::Current, node, &["cluster", "upgrade", "--yes"]);

@@ -33,6 +33,9 @@ pub enum Release {
     /// Commit 7e3f96ff, with cluster version 6
     #[value(name = "0.5.0")]
     V0_5_0,
+    /// Commit 222bb4d1, with cluster version 7
+    #[value(name = "0.6.0")]
+    V0_6_0,
 }
 
 impl Release {
@@ -44,6 +47,7 @@ impl Release {
             Release::V0_3_0 => 4,
             Release::V0_4_0 => 5,
             Release::V0_5_0 => 6,
+            Release::V0_6_0 => 7,
         }
     }
 
@@ -54,6 +58,7 @@ impl Release {
             Release::V0_3_0 => "ff4b472ddf7c0c7597dbd09cad01ce8ef92f3b47",
             Release::V0_4_0 => "ccf175b6dbbddc3d1f5d5af01bb996bc00cbe54a",
             Release::V0_5_0 => "7e3f96ffab3f26f44eaf5a7e39fc66e360f13c76",
+            Release::V0_6_0 => "222bb4d147f512fee4d01f0db7df7e6a0cf49e4c",
         }
     }
 
@@ -64,7 +69,7 @@ impl Release {
             Release::V0_2_0 | Release::V0_3_0 => {
                 &["backup", "cli", "client", "core", "gateway", "node", "proto", "tls"]
             }
-            Release::V0_4_0 | Release::V0_5_0 => {
+            Release::V0_4_0 | Release::V0_5_0 | Release::V0_6_0 => {
                 &["backup", "cli", "client", "core", "gateway", "http", "node", "proto", "tls"]
             }
         }
