@@ -8,14 +8,19 @@ export type Key = string | number | bigint;
 export type OnUnavailable = "throw" | "allow" | "deny";
 
 export interface ClientOptions {
-  /** One gateway, or several to fail over between. The default is `http://127.0.0.1:8080`. */
+  /** One gateway, or several to fail over between, as an array or separated by commas. The default is `http://127.0.0.1:8080`. */
   url?: string | readonly string[] | undefined;
   /** A bearer token, or a function that returns the current one. */
   token?: string | (() => string | Promise<string>) | undefined;
   /** How long a check or peek may take, with all retries. The default is 1,500. Other calls get at least 5,000. */
   timeoutMs?: number | undefined;
-  /** Applies if the gateway is unreachable or the policy fails closed. The default is "throw". */
-  onUnavailable?: OnUnavailable | undefined;
+  /**
+   * A choice by policy applies only if no gateway answers. A policy that is not listed has "throw", and the strictest choice of a
+   * check wins. A single choice also overrides a gateway's 503, and so a policy that fails closed. The default is "throw".
+   */
+  onUnavailable?: OnUnavailable | Readonly<Record<string, OnUnavailable>> | undefined;
+  /** Gets the result of each call that asks for a decision. Its exceptions are logged, and it is not awaited. */
+  onDecision?: ((event: DecisionEvent) => unknown) | undefined;
   /** Set it behind a proxy that resends requests. Every request ID then counts as a `retry`. */
   proxyRetries?: boolean | undefined;
   /** Whether the denials of generated request IDs are stored, so that a late copy is not charged. The default is true. */
@@ -27,6 +32,16 @@ export interface ClientOptions {
   maxConnections?: number | undefined;
   /** Whether the calls of one turn of the event loop share a request, if the gateway offers that. The default is true. */
   batch?: boolean | undefined;
+}
+
+/** The result of a call. It has either `decision` or `error`. */
+export interface DecisionEvent {
+  /** The method, without its suffix `All`. Middleware and stores call "check". Later releases may add others. */
+  call: "check" | "peek" | "acquire" | "reserve" | "takePermit";
+  /** The policy of each limit of the call. A fallback's decision may list no limits. */
+  policies: string[];
+  decision?: Decision;
+  error?: QuorateError;
 }
 
 export interface CallOptions {
@@ -694,18 +709,52 @@ export type RequestLimiter<Request> = (request: Request, response?: HeaderSource
 /** Returns the check of `expressMiddleware`, for another framework's hook. It rejects with the errors that would go to `next`. */
 export function requestLimiter<Request = AddressedRequest>(options: RequestLimiterOptions<Request>): RequestLimiter<Request>;
 
+export interface UncheckedOption {
+  /**
+   * Makes this the limiter before authentication. It lets a request go on, and checks it only if its response starts and no other
+   * limiter has seen it. A refusal then replaces a status from 300 to 499, and a success of GET or HEAD.
+   */
+  ifUnchecked?: boolean | undefined;
+}
+
+/** Because of `object`, a function can cast this to the application's own type of request. */
+type CastableRequest = DefaultRequest & object;
+type UnlessExpress<Request> = Request extends DefaultRequest ? never : Request;
+
 /**
  * Returns middleware that answers a denial with 429 and an outage with 503, and passes other errors to `next`. The
  * decision is in `response.locals.quorate`.
  */
-export function expressMiddleware<Request extends ExpressRequest = DefaultRequest>(
-  options: RequestLimiterOptions<Request>,
+export function expressMiddleware<Request extends ExpressRequest = CastableRequest>(
+  options: RequestLimiterOptions<Request> & UncheckedOption,
 ): (
   // Express's own type here would keep a route from inferring the types of its parameters.
-  request: DefaultRequest extends Request ? ExpressRequest : Request,
+  request: DefaultRequest extends Request ? ExpressRequest | UnlessExpress<Request> : Request,
   response: ExpressResponse,
   next: (error?: unknown) => void,
 ) => void;
+
+/**
+ * Returns a hook for `onRequest`, `preValidation` or `preHandler`, which answers as `expressMiddleware` does. The decision is in
+ * `request.quorate`.
+ */
+export function fastifyHook<Request = AddressedRequest>(
+  options: RequestLimiterOptions<Request> & UncheckedOption,
+): (request: object, reply: HeaderSource, done: (error?: any) => void) => void;
+
+/** The parts of NestJS's `ExecutionContext` that the guard uses. */
+export interface NestContext {
+  getType(): string;
+  switchToHttp(): { getRequest(): unknown; getResponse(): unknown };
+}
+
+/**
+ * Returns a guard for `UseGuards`, which answers as `expressMiddleware` or `fastifyHook` does, and puts the decision in the same
+ * place. It sends a refusal itself, so that no exception filter sees it.
+ */
+export function nestGuard<Request = DefaultRequest>(options: RequestLimiterOptions<Request>): {
+  canActivate(context: NestContext): Promise<boolean>;
+};
 
 export interface StoreOptions extends Omit<ClientOptions, "onUnavailable"> {
   /** A client to use in place of a new one. */

@@ -2,6 +2,9 @@
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
+const { warnOfProxies } = require("./proxies.js");
+const { PROCESS, warn } = require("./warn.js");
+
 /** An IPv4 address as a socket reports it, which needs no parser. */
 const DOTTED = /^(?:::ffff:)?((?:(?:25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)(?:\.(?!$)|$)){4})$/;
 /** The characters of an IPv6 address, and its optional zone. */
@@ -12,10 +15,8 @@ const MAX_PORT = 65_535;
 /** IPv4-mapped and NAT64 addresses end in an IPv4 address. Their /64 would put all such callers on one key. */
 const IPV4_PREFIXES = ["0:0:0:0:0:ffff", "64:ff9b:0:0:0:0"];
 const UNREADABLE =
-  "quorate: a trusted proxy forwarded something other than an IP address, so such requests share the proxy's limit; " +
+  "a trusted proxy forwarded something other than an IP address, so such requests share the proxy's limit; " +
   "make it write the client's address to X-Forwarded-For";
-
-let hasWarned = false;
 
 /**
  * @param {string} ipv6
@@ -68,10 +69,7 @@ function proxyKey({ ip, ips = [], socket }) {
   // Express lists the caller first, and Fastify lists it last.
   const hops = ips[0] === ip ? ips : ips.toReversed();
   const key = textKey(hops[1]) ?? textKey(socket?.remoteAddress);
-  if (key && !hasWarned) {
-    hasWarned = true;
-    console.warn(UNREADABLE);
-  }
+  if (key) warn(PROCESS, "unreadable address", UNREADABLE);
   return key;
 }
 
@@ -82,6 +80,7 @@ function proxyKey({ ip, ips = [], socket }) {
 function addressKey(source) {
   if (typeof source !== "object" || source === null) return textKey(source);
   const { ip } = source;
+  warnOfProxies(source, ip);
   // The application itself may have replaced the address, as with a pseudonym.
   return textKey(ip) ?? proxyKey(source) ?? ip;
 }

@@ -6,16 +6,48 @@ const { watchReplay } = require("./charge.js");
 const { QuorateError } = require("./error.js");
 const { stackedHeaders } = require("./headers.js");
 const { addressKey, bounded } = require("./keys.js");
+const { LateKeys } = require("./late-keys.js");
 const { FROM_MIDDLEWARE, flag, only } = require("./options.js");
 const { sleep } = require("./time.js");
+const { warn } = require("./warn.js");
 
 /** @typedef {Record<string, unknown>} Problem */
+/**
+ * @template Request
+ * @typedef {object} Admitter
+ * @property {(request: Request, response?: Api.HeaderSource) => Promise<Api.Limit[] | Api.Rejected>} select
+ *   Returns the limits that apply to a request.
+ * @property {(request: Request, response: Api.HeaderSource | undefined, limits: Api.Limit[]) => Promise<Api.Admission>} decide
+ * @property {Api.RequestLimiter<Request>} admit Does both, and marks the request as seen.
+ */
 
 const RULE = ["policy", "key", "cost", "skip"];
+const OPTIONS = ["client", "limits", "requestId", "requestTtlMs", "refundIfLate"];
 const LONGEST_REQUEST_ID_BYTES = 255;
 const NO_ADDRESS =
-  'quorate: requests without a client address get 400; on a Unix socket, set "trust proxy" to the number of proxies, ' +
+  'requests without a client address get 400; on a Unix socket, set "trust proxy" to the number of proxies, ' +
   "and if the framework has no request.ip, pass a key function";
+
+/** The requests that a limiter has checked, rejected or skipped. Fastify's are here as their `raw` request too. */
+const seen = new WeakSet();
+
+/**
+ * @param {any} request
+ * @returns {void}
+ */
+function markSeen(request) {
+  if (typeof request !== "object" || request === null) return;
+  seen.add(request);
+  if (typeof request.raw === "object" && request.raw !== null) seen.add(request.raw);
+}
+
+/**
+ * @param {any} request
+ * @returns {boolean}
+ */
+function wasSeen(request) {
+  return seen.has(request) || seen.has(request.raw);
+}
 
 /**
  * @param {Problem} problem
@@ -53,6 +85,16 @@ const PROBLEMS = {
 };
 
 /**
+ * Returns the response to an error that no handler of the framework can answer.
+ * @param {Api.Limit[]} limits
+ * @returns {Api.Rejected}
+ */
+function failure(limits) {
+  const policies = limits.map((one) => one.policy);
+  return rejected({ status: 500, title: "Internal Server Error", detail: "the rate limit for this request could not be checked", policies });
+}
+
+/**
  * Returns the limits of the middleware. Its own `key` and `cost` are their defaults.
  * @template Request
  * @param {string} factory
@@ -69,14 +111,15 @@ function rulesOf(factory, { client, policy, limits, key, cost = 1 }) {
 }
 
 /**
- * Returns a function that checks a request's limits. Its caller must wait for the `delayMs` of a grant.
+ * Returns the functions that check a request's limits. Their caller must wait for the `delayMs` of a grant.
  * @template Request
  * @param {string} factory The public function to name in errors.
  * @param {Api.RequestLimiterOptions<Request>} settings
- * @returns {Api.RequestLimiter<Request>}
+ * @param {string[]} [otherOptions] The names of the options that the caller reads itself.
+ * @returns {Admitter<Request>}
  */
-function admitter(factory, settings) {
-  const { client, skip, requestId, requestTtlMs } = only(settings, RULE, ["client", "limits", "requestId", "requestTtlMs", "refundIfLate"]);
+function admitter(factory, settings, otherOptions = []) {
+  const { client, skip, requestId, requestTtlMs } = only(settings, RULE, OPTIONS, otherOptions);
   const rules = rulesOf(factory, settings);
   if ([settings, ...rules].some((one) => one.skip !== undefined && typeof one.skip !== "function")) {
     throw new TypeError("skip must be a function of the request");
@@ -85,7 +128,7 @@ function admitter(factory, settings) {
   // One ID for all requests would serve all but the first for free.
   if (requestId !== undefined && typeof requestId !== "function") throw new TypeError("requestId must be a function of the request");
   if (requestTtlMs !== undefined && !requestId) throw new TypeError("requestTtlMs needs a requestId");
-  let hasWarned = false;
+  const lateKeys = new LateKeys(settings);
 
   /**
    * @param {Request} request
@@ -106,23 +149,37 @@ function admitter(factory, settings) {
     return limits.length === 1 ? client.check(policy, key, { cost, ...options }) : client.checkAll(limits, options);
   }
 
-  return async (request, response) => {
-    if (skip && (await skip(request))) return { allowed: true, headers: {} };
+  /** @type {Admitter<Request>["select"]} */
+  async function select(request, response) {
+    if (skip && (await skip(request))) {
+      lateKeys.watch(request, response, rules);
+      return [];
+    }
     const limits = [];
-    for (const { policy, key, cost, skip: skipLimit } of rules) {
-      if (skipLimit && (await skipLimit(request))) continue;
-      const name = typeof policy === "function" ? await policy(request) : policy;
-      if (name === undefined) continue;
+    /** @type {typeof rules | undefined} */
+    let leftOut;
+    for (const rule of rules) {
+      const { policy, key, cost, skip: skipLimit } = rule;
+      let name;
+      if (!(skipLimit && (await skipLimit(request)))) name = typeof policy === "function" ? await policy(request) : policy;
+      if (name === undefined) {
+        if (key) (leftOut ??= []).push(rule);
+        continue;
+      }
       const caller = (key === undefined ? addressKey(/** @type {Api.AddressedRequest} */ (request)) : await key(request)) ?? "";
       if (caller === "") {
-        if (!key && !hasWarned) console.warn(NO_ADDRESS);
-        hasWarned ||= !key;
+        if (!key) warn(client, "no address", NO_ADDRESS);
         return rejected(PROBLEMS.noKey([name]));
       }
       const units = typeof cost === "function" ? await cost(request) : cost;
       limits.push({ policy: name, key: typeof caller === "string" ? await bounded(caller) : caller, cost: units });
     }
-    if (limits.length === 0) return { allowed: true, headers: {} };
+    if (leftOut) lateKeys.watch(request, response, leftOut);
+    return limits;
+  }
+
+  /** @type {Admitter<Request>["decide"]} */
+  async function decide(request, response, limits) {
     const names = limits.map((one) => one.policy);
     let decision;
     try {
@@ -137,12 +194,22 @@ function admitter(factory, settings) {
     if (decision.allowed && decision.replayed) watchReplay(decision, /** @type {object | undefined} */ (response));
     if (decision.allowed) return { allowed: true, headers, decision };
     return { ...rejected(decision.problem ?? PROBLEMS.outage(names), headers), decision };
-  };
+  }
+
+  /** @type {Admitter<Request>["admit"]} */
+  async function admit(request, response) {
+    markSeen(request);
+    const limits = await select(request, response);
+    if (!Array.isArray(limits)) return limits;
+    return limits.length === 0 ? { allowed: true, headers: {} } : await decide(request, response, limits);
+  }
+
+  return { select, decide, admit };
 }
 
 /** @type {typeof Api.requestLimiter} */
 function requestLimiter(settings) {
-  const admit = admitter("requestLimiter", settings);
+  const { admit } = admitter("requestLimiter", settings);
   return async (request, response) => {
     if (response !== undefined && typeof response?.getHeader !== "function") {
       throw new TypeError("the second argument must be a response with getHeader, or be left out; nothing was charged");
@@ -153,4 +220,4 @@ function requestLimiter(settings) {
   };
 }
 
-module.exports = { admitter, requestLimiter };
+module.exports = { admitter, failure, requestLimiter, wasSeen };

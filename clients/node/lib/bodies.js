@@ -3,8 +3,7 @@
 /** @import * as Api from "../types.d.ts" */
 
 const { AMOUNTS, only } = require("./options.js");
-
-let hasWarnedOfText = false;
+const { PROCESS, warn } = require("./warn.js");
 
 /**
  * @param {unknown} key
@@ -82,8 +81,7 @@ function blockDuration(durationMs) {
     throw new TypeError(`the duration of a block is ${durationMs === null ? "null" : `of type ${typeof durationMs}`}; ${advice}`);
   }
   // Such text is right if it comes from a setting, and a thousand times too short if it comes from a header.
-  if (!hasWarnedOfText) console.warn(`quorate: a block takes the text "${durationMs}" as milliseconds; ${advice}`);
-  hasWarnedOfText = true;
+  warn(PROCESS, "block text", `a block takes the text "${durationMs}" as milliseconds; ${advice}`);
   return Math.ceil(Number(durationMs));
 }
 

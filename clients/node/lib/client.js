@@ -10,6 +10,7 @@ const { Decider } = require("./decider.js");
 const { QuorateError } = require("./error.js");
 const { Identity } = require("./identity.js");
 const { listing, rows } = require("./listing.js");
+const { Observer } = require("./observer.js");
 const { ACQUIRE, CALL, CHANGE, CHECK, CLIENT, KEYED, NAMED, OVERRIDE, PEEK, RESERVE, UNSCHEDULE, flag, only } = require("./options.js");
 const { camelCased, decision, explanation, replayMark, usageRows, withScheduled } = require("./results.js");
 const { stateBody, syncLatest } = require("./sync.js");
@@ -19,6 +20,10 @@ const { Slots } = require("./waiting/slots.js");
 const { RESERVATION_TTL_MS, Wait } = require("./waiting/wait.js");
 const { Waiters } = require("./waiting/waiters.js");
 
+/** In a long outage, the calls of these routes fail at once. A settlement or a renewal waits, because its handle expires. */
+const FAILING_FAST = ["adjust", "reserve", "permits/take", "permits/release", "refund", "give-up"];
+/** These go on in the background then. */
+const FINISHED_LATER = ["permits/release", "refund"];
 /** Names a method that only the store may call. */
 const ADJUST_UNSTORED = Symbol("adjustUnstored");
 /** Names a method that only the middleware may call. */
@@ -28,6 +33,7 @@ const ABANDON = Symbol("abandon");
 class Client {
   #transport;
   #decider;
+  #observer;
   #waiters = new Waiters();
   #slots = new Slots();
 
@@ -36,6 +42,7 @@ class Client {
     const settings = typeof options === "string" ? { url: options } : only(options, CLIENT);
     this.#transport = new Transport(settings);
     this.#decider = new Decider(this.#transport, settings);
+    this.#observer = new Observer(settings);
   }
 
   /** @type {Api.Client["check"]} */
@@ -48,14 +55,15 @@ class Client {
   async checkAll(limits, options = {}) {
     only(options, CHECK);
     const body = { limits: limits.map(limitBody), max_delay_ms: options.maxDelayMs, refundable: options.refundable };
-    return this.#decider.check(body, options);
+    return this.#observer.watch("check", limits, this.#decider.check(body, options));
   }
 
   /** @type {Api.Client["peek"]} */
   async peek(policy, key, options = {}) {
     const [limit] = single(policy, key, options, PEEK);
     const body = { ...limitBody(limit), max_delay_ms: options.maxDelayMs };
-    return this.#decider.decide({ route: "peek", body, isReadOnly: true }, [limitBody(limit)], options);
+    const result = this.#decider.decide({ route: "peek", body, isReadOnly: true }, [limitBody(limit)], options);
+    return this.#observer.watch("peek", [limit], result);
   }
 
   /** @type {Api.Client["acquire"]} */
@@ -66,7 +74,7 @@ class Client {
 
   /** @type {Api.Client["acquireAll"]} */
   async acquireAll(limits, options = {}) {
-    return this.#wait("check", limits, only(options, ACQUIRE));
+    return this.#observer.watch("acquire", limits, this.#wait("check", limits, only(options, ACQUIRE)));
   }
 
   /** @type {Api.Client["reserve"]} */
@@ -78,14 +86,15 @@ class Client {
   /** @type {Api.Client["reserveAll"]} */
   async reserveAll(limits, options = {}) {
     const { ttlMs, waitMs } = only(options, RESERVE);
-    let result;
+    let pending;
     if (waitMs === undefined) {
-      result = decision(await this.#once("reserve", { limits: limits.map(reservedBody), ttl_ms: ttlMs }, options));
+      pending = this.#once("reserve", { limits: limits.map(reservedBody), ttl_ms: ttlMs }, options).then(decision);
     } else if (Identity.isIn(options) && !(flag(options, "waitWithId", false) && options.requestId !== undefined)) {
       throw new TypeError("a reservation with a requestId needs waitWithId: true in order to wait; it cannot wait with an idempotencyKey");
     } else {
-      result = await this.#wait("reserve", limits, { ...options, onUnavailable: "throw" });
+      pending = this.#wait("reserve", limits, { ...options, onUnavailable: "throw" });
     }
+    const result = await this.#observer.watch("reserve", limits, pending);
     this.#waiters.holds.open(limits, result, ttlMs ?? RESERVATION_TTL_MS);
     return result;
   }
@@ -154,7 +163,7 @@ class Client {
   /** @type {Api.Client["takePermit"]} */
   async takePermit(policy, key, options = {}) {
     const [limit] = single(policy, key, options, KEYED);
-    return decision(await this.#once("permits/take", limitBody(limit), options));
+    return this.#observer.watch("takePermit", [limit], this.#once("permits/take", limitBody(limit), options).then(decision));
   }
 
   /** @type {Api.Client["renewPermit"]} */
@@ -408,8 +417,25 @@ class Client {
    * @param {Api.CallOptions} options
    * @returns {Promise<Answer>}
    */
-  #operate(call, { timeoutMs = this.#decider.operationTimeoutMs, signal }) {
-    return this.#transport.send({ ...call, timeoutMs, signal });
+  async #operate(call, { timeoutMs, signal }) {
+    if (this.#transport.breaker.isLongOutage && timeoutMs === undefined && FAILING_FAST.includes(call.route)) {
+      const refusal = await this.#transport.refusal(call);
+      signal?.throwIfAborted();
+      if (refusal) throw FINISHED_LATER.includes(call.route) ? this.#finishLater(call, refusal) : refusal;
+    }
+    return this.#transport.send({ ...call, timeoutMs: timeoutMs === undefined ? this.#transport.operationTimeoutMs : timeoutMs, signal });
+  }
+
+  /**
+   * Sends `call` in the background, and returns the error that tells its caller so.
+   * @param {Omit<Call, "timeoutMs"> & { body: { handle?: string } }} call
+   * @param {QuorateError} refusal
+   * @returns {QuorateError}
+   */
+  #finishLater(call, refusal) {
+    const { handle } = call.body;
+    void this.#decider.refunds.sendInBackground(call).then((answer) => answer && handle && this.#waiters.holds.close(handle));
+    return new QuorateError(refusal.code, `${refusal.message}; this one goes on in the background`, { mayHaveCharged: true, cause: refusal.cause });
   }
 
   /**

@@ -8,38 +8,15 @@
 
 const { isInDoubt, mayLackRollback } = require("./charge.js");
 const { QuorateError } = require("./error.js");
+const { fallBack, outageChoice, parseFallback } = require("./fallback.js");
 const { Identity, REFUND_IF_LATE } = require("./identity.js");
 const { FROM_MIDDLEWARE, flag } = require("./options.js");
 const { Refunds } = require("./refunds.js");
 const { decision } = require("./results.js");
 const { within } = require("./time.js");
-const { OPERATION_TIMEOUT_MS } = require("./transport.js");
 
-const OUTAGE_RETRY_AFTER_SECONDS = 1;
 /** Each successor of a request ID costs its later repeats one more round trip. */
 const MAX_SUCCESSORS = 64;
-
-/**
- * @param {unknown} choice
- * @returns {Api.OnUnavailable}
- */
-function outageChoice(choice) {
-  if (choice === "throw" || choice === "allow" || choice === "deny") return choice;
-  throw new TypeError(`onUnavailable must be "throw", "allow" or "deny", not ${JSON.stringify(choice)}`);
-}
-
-/**
- * @param {boolean} allowed
- * @param {QuorateError} cause
- * @returns {Api.Decision}
- */
-function outageDecision(allowed, cause) {
-  /** @type {Api.Decision} */
-  const result = { allowed, degraded: true, decidedBy: "on_unavailable", limits: [], headers: {}, cause };
-  if (allowed) return result;
-  const seconds = OUTAGE_RETRY_AFTER_SECONDS;
-  return { ...result, retryAfterMs: seconds * 1000, headers: { "retry-after": String(seconds) } };
-}
 
 /**
  * Returns whether `result` replays a grant of which nothing stays charged. A refund cannot lower a total that is final, and a new
@@ -79,10 +56,10 @@ class Decider {
    */
   constructor(transport, { onUnavailable, proxyRetries, keepDenials }) {
     this.#transport = transport;
-    this.#onUnavailable = outageChoice(onUnavailable ?? "throw");
+    this.#onUnavailable = parseFallback(onUnavailable ?? "throw");
     this.#identityState = { proxyRetries: Boolean(proxyRetries), keepDenials: keepDenials ?? true, usesKeysUntil: 0 };
     this.refunds = new Refunds(transport);
-    this.operationTimeoutMs = Math.max(transport.timeoutMs, OPERATION_TIMEOUT_MS);
+    this.operationTimeoutMs = transport.operationTimeoutMs;
   }
 
   /**
@@ -158,19 +135,19 @@ class Decider {
    */
   async decide(call, limits, options, refund) {
     const usualMs = this.#transport.timeoutMs;
-    const { timeoutMs = usualMs, onUnavailable = this.#onUnavailable, signal } = options;
-    const choice = outageChoice(onUnavailable);
+    const { timeoutMs = usualMs, onUnavailable, signal } = options;
+    const fallback = onUnavailable === undefined ? this.#onUnavailable : outageChoice(onUnavailable);
     const sendNow = () => this.#transport.send(Object.assign({}, call, { timeoutMs, signal }));
     const send = refund ? () => untilRefunded(refund, timeoutMs, signal).then(sendNow) : sendNow;
-    const probe = () => this.#transport.send({ route: "peek", body: { limits }, isReadOnly: true, isProbe: true, timeoutMs: usualMs });
+    const probe = () => this.#transport.probe(limits);
     try {
       signal?.throwIfAborted();
       if (timeoutMs > usualMs) return decision(await send());
-      return decision(await this.#transport.breaker.run(send, probe, timeoutMs === usualMs));
+      return decision(await this.#transport.breaker.run(send, limits, probe, timeoutMs === usualMs));
     } catch (error) {
       if (error instanceof QuorateError) call.identity?.coverEarlierAttempts(error);
-      if (choice === "throw" || !(error instanceof QuorateError && error.isUnavailable)) throw error;
-      return outageDecision(choice === "allow", error);
+      if (!(error instanceof QuorateError && error.isUnavailable)) throw error;
+      return fallBack(fallback, limits, error);
     }
   }
 

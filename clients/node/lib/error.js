@@ -19,4 +19,10 @@ class QuorateError extends Error {
   }
 }
 
-module.exports = { QuorateError };
+/**
+ * The errors of calls that a gateway has answered. After such a 503, the policy has had its say.
+ * @type {WeakSet<Api.QuorateError>}
+ */
+const fromGateway = new WeakSet();
+
+module.exports = { QuorateError, fromGateway };

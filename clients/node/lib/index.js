@@ -5,8 +5,10 @@ const { requestLimiter } = require("./admission.js");
 const { Client } = require("./client.js");
 const { QuorateError } = require("./error.js");
 const { expressMiddleware } = require("./express.js");
+const { fastifyHook } = require("./fastify.js");
+const { nestGuard } = require("./nest.js");
 const { parseRetryAfter } = require("./retry-after.js");
 const { QuorateStore } = require("./store.js");
 
 /** @satisfies {Record<keyof typeof import("../types.d.ts"), unknown>} */
-module.exports = { Client, QuorateError, QuorateStore, addressKey, expressMiddleware, parseRetryAfter, requestLimiter };
+module.exports = { Client, QuorateError, QuorateStore, addressKey, expressMiddleware, fastifyHook, nestGuard, parseRetryAfter, requestLimiter };

@@ -19,6 +19,7 @@ const { Semaphore } = require("./semaphore.js");
 const { Stop } = require("./stop.js");
 const { within } = require("./time.js");
 const { OPERATION_TIMEOUT_MS } = require("./transport.js");
+const { warn } = require("./warn.js");
 
 const REFUND_TIMEOUT_MS = 30_000;
 const MAX_PENDING = 4096;
@@ -62,7 +63,6 @@ class Refunds {
   #fallback = new Stop();
   /** Whether they have been seen not to work. Before any answer, neither is known. */
   #lacksGiveUps = false;
-  #hasWarned = false;
 
   /** @param {Transport} transport */
   constructor(transport) {
@@ -120,6 +120,23 @@ class Refunds {
   }
 
   /**
+   * Sends a refund or a release for which its caller does not wait. It never rejects.
+   * @param {Omit<Call, "timeoutMs">} call
+   * @returns {Promise<Answer | void>} Nothing if it has failed.
+   */
+  async sendInBackground(call) {
+    if (this.#count >= MAX_PENDING) return this.#warn(`${MAX_PENDING} other refunds are pending`);
+    this.#count++;
+    try {
+      return await this.#send(call, performance.now() + REFUND_TIMEOUT_MS);
+    } catch (error) {
+      return this.#warn(error);
+    } finally {
+      this.#count--;
+    }
+  }
+
+  /**
    * @param {Charge} charge
    * @param {Api.Decision | undefined} grant
    * @param {number} until
@@ -154,7 +171,6 @@ class Refunds {
       return false;
     }
     this.recordGiveUps(true);
-    this.#hasWarned = false;
     return true;
   }
 
@@ -191,7 +207,6 @@ class Refunds {
     const body = grant?.handle ? { handle: grant.handle } : refundBody(charge);
     if (!body) return this.#warn("the gateway or the cluster took no request ID");
     await this.#send({ route: "refund", body }, until);
-    this.#hasWarned = false;
   }
 
   /**
@@ -215,13 +230,11 @@ class Refunds {
   }
 
   /**
-   * Logs the first of a series of failures.
    * @param {unknown} cause
    * @returns {void}
    */
   #warn(cause) {
-    if (!this.#hasWarned) console.warn(`quorate: a refused or canceled call may stay charged, as its refund failed: ${cause}`);
-    this.#hasWarned = true;
+    warn(this, "refund", `a refused or canceled call may stay charged, as its refund failed: ${cause}`);
   }
 }
 

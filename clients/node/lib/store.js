@@ -10,6 +10,7 @@ const { DenialCounts } = require("./denial-counts.js");
 const { QuorateError } = require("./error.js");
 const { bounded, ifShort } = require("./keys.js");
 const { CLIENT, flag, only } = require("./options.js");
+const { warn } = require("./warn.js");
 
 /** The policy in deploy/adapter-policy.toml. */
 const DEFAULT_POLICY = "counters";
@@ -138,7 +139,7 @@ class QuorateStore {
       await this.#call(key, (policy, name) => this.#adjust(policy, name, -1));
     } catch (error) {
       // The library calls this after the response and ignores the promise, so a rejection would end the process.
-      console.warn(`quorate: a request stays counted, because it could not be given back: ${error}`);
+      warn(this.#client, "decrement", `a request stays counted, because it could not be given back: ${error}`);
     }
   }
 

@@ -10,7 +10,7 @@
 
 const { Breaker, timedOut } = require("./breaker.js");
 const { Deadlines } = require("./deadlines.js");
-const { QuorateError } = require("./error.js");
+const { QuorateError, fromGateway } = require("./error.js");
 const { noAnswer } = require("./http/answers.js");
 const { postWithFetch } = require("./http/fetch.js");
 const { Gateway } = require("./http/gateway.js");
@@ -33,6 +33,10 @@ const LONGEST_BACKOFF_MS = 500;
 /** A repeat needs this much time, or a quarter of the timeout. One that is cut off leaves its outcome unknown. */
 const SHORTEST_REPEAT_MS = 100;
 const LONGEST_TIMEOUT_MS = 3_600_000;
+const SELF_PROBING_ROUTES = ["refund", "permits/release"];
+/** The outage that a degraded answer shows. */
+const NO_CLUSTER = new QuorateError("unavailable", "the gateway gets no answer from the cluster");
+fromGateway.add(NO_CLUSTER);
 
 /**
  * @typedef {object} Call
@@ -51,6 +55,16 @@ const LONGEST_TIMEOUT_MS = 3_600_000;
  */
 
 /** @typedef {import("./http/answers.js").Answer} Answer */
+
+/**
+ * Returns the limits at which a peek reaches the shards of `call`, if that names any.
+ * @param {{ body: Record<string, any> }} call
+ * @returns {{ policy?: string }[] | undefined}
+ */
+function limitsOf({ body }) {
+  const limits = body.limits ?? (body.policy && body.key ? [body] : undefined);
+  return limits?.map((/** @type {any} */ { policy, key, limit, window_ms }) => ({ policy, key, limit, window_ms }));
+}
 
 /**
  * @param {string} text
@@ -81,17 +95,41 @@ class Transport {
   #deadlines = new Deadlines(this.#stalls);
   /** The time of the last answer, on the clock of `#stalls`. */
   #answeredAt = -Infinity;
-  breaker = new Breaker();
+  /** The time of the last 503 of a gateway, on the same clock. */
+  #refusedAt = -Infinity;
 
   /** @param {Api.ClientOptions} options */
   constructor({ url = "http://127.0.0.1:8080", token, timeoutMs, batch, maxConnections }) {
     this.#inFlight = new InFlight(this.#stalls, maxConnections);
     this.#lateConnections = new Semaphore(this.#inFlight.maxConnections);
     this.timeoutMs = timeoutMs ?? CHECK_TIMEOUT_MS;
+    this.operationTimeoutMs = Math.max(this.timeoutMs, OPERATION_TIMEOUT_MS);
+    this.breaker = new Breaker(this.operationTimeoutMs);
     this.#urls = (typeof url === "string" ? url.split(",") : url).map((one) => baseUrl(one.trim()));
     this.#token = token;
     this.#mayBatch = flag({ batch }, "batch", true);
     if (this.#urls.length === 0) throw new TypeError("the list of gateways is empty");
+  }
+
+  /**
+   * Asks each gateway once whether the shards of `limits` answer.
+   * @param {object[]} limits
+   * @returns {Promise<Answer>}
+   */
+  probe(limits) {
+    return this.send({ route: "peek", body: { limits }, isReadOnly: true, isProbe: true, timeoutMs: this.timeoutMs });
+  }
+
+  /**
+   * Returns the error with which `call` must fail at once, if an outage has outlasted the default timeout of operations.
+   * @param {Omit<Call, "timeoutMs">} call
+   * @returns {Promise<QuorateError | undefined>}
+   */
+  async refusal(call) {
+    const limits = limitsOf(call);
+    const error = await this.breaker.refuseOperation(limits && (() => this.probe(limits)));
+    if (error) call.identity?.coverEarlierAttempts(error);
+    return error;
   }
 
   /**
@@ -105,6 +143,7 @@ class Transport {
     }
     signal?.throwIfAborted();
     const boundedMs = Math.min(timeoutMs, call.identity?.longestTimeoutMs ?? timeoutMs);
+    const startedAt = performance.now();
     this.#stalls.enter();
     let leftMs = boundedMs;
     let admitted = this.#inFlight.tryEnter();
@@ -120,9 +159,12 @@ class Transport {
     signal?.addEventListener("abort", abort);
     try {
       signal?.throwIfAborted();
-      return await this.#retry(call, admitted, leftMs, stop);
+      const answer = await this.#retry(call, admitted, leftMs, stop);
+      if (answer.body.degraded === true) this.#recordFailure(call, startedAt, NO_CLUSTER);
+      return answer;
     } catch (error) {
       signal?.throwIfAborted();
+      if (error instanceof QuorateError && error.isUnavailable) this.#recordFailure(call, startedAt, error);
       if (stop.aborted && error instanceof QuorateError) timedOut.add(error);
       if (error instanceof QuorateError) call.identity?.coverEarlierAttempts(error);
       throw error;
@@ -132,6 +174,21 @@ class Transport {
       this.#inFlight.leave(admitted);
       this.#stalls.leave();
     }
+  }
+
+  /**
+   * @param {Call} call
+   * @param {number} startedAt
+   * @param {QuorateError} cause
+   */
+  #recordFailure(call, startedAt, cause) {
+    const limits = limitsOf(call);
+    const { route, body } = call;
+    let probe;
+    if (limits) probe = () => this.probe(limits);
+    // A handle hides its key, but these calls take effect only once.
+    else if (SELF_PROBING_ROUTES.includes(route)) probe = () => this.send({ route, body, isRepeatable: true, isProbe: true, timeoutMs: this.timeoutMs });
+    this.breaker.recordFailure(startedAt, cause, call.isProbe ? undefined : probe);
   }
 
   /**
@@ -155,6 +212,7 @@ class Transport {
     const error = isFull
       ? new QuorateError("queue_full", `${MAX_QUEUED_CALLS} calls are waiting for a connection; start fewer at once`)
       : new QuorateError("deadline", `no call got an answer in ${silenceMs} ms; the gateway or its cluster may be down`);
+    if (this.#refusedAt >= start) fromGateway.add(error);
     call.identity?.coverEarlierAttempts(error);
     throw error;
   }
@@ -185,10 +243,20 @@ class Transport {
       if (!(result instanceof QuorateError && result.isUnavailable)) this.#answeredAt = this.#stalls.now();
       if (!(result instanceof QuorateError)) {
         identity?.recordAnswer(result);
-        this.breaker.recordAnswer();
-        if (result.body.degraded !== true) this.#inFlight.recordAnswer(admitted);
+        if (result.body.degraded === true) {
+          this.breaker.recordGatewayAnswer(limitsOf(call));
+        } else {
+          this.breaker.recordAnswer();
+          this.#inFlight.recordAnswer(admitted);
+        }
         return result;
       }
+      if (result.isUnavailable && fromGateway.has(result)) {
+        this.#refusedAt = this.#stalls.now();
+        this.breaker.recordGatewayAnswer();
+      }
+      // One gateway's 503 stands even if the next one cannot be reached.
+      if (outage && fromGateway.has(outage)) fromGateway.add(result);
       mayHaveCharged ||= result.mayHaveCharged && !call.isReadOnly;
       result.mayHaveCharged = mayHaveCharged;
       if (identity) identity.mayHaveCharged = mayHaveCharged;

@@ -3,7 +3,7 @@
 /** @import { Identity } from "../identity.js" */
 /** @import { Stop } from "../stop.js" */
 
-const { QuorateError } = require("../error.js");
+const { QuorateError, fromGateway } = require("../error.js");
 
 /** A load balancer sends these if it reaches no gateway. */
 const PROXY_OUTAGES = [502, 503, 504];
@@ -62,7 +62,9 @@ function parse(text) {
  */
 function read(url, status, headers, body) {
   if (typeof body?.code === "string" && typeof body.may_have_charged === "boolean") {
-    return new QuorateError(body.code, body.detail, { mayHaveCharged: body.may_have_charged });
+    const error = new QuorateError(body.code, body.detail, { mayHaveCharged: body.may_have_charged });
+    fromGateway.add(error);
+    return error;
   }
   if ((status === 200 && body instanceof Object) || (status === 429 && body?.allowed === false)) return { body, headers };
   const code = PROXY_OUTAGES.includes(status) ? "unavailable" : "protocol";

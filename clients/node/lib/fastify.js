@@ -1,0 +1,34 @@
+// A hook for Fastify.
+"use strict";
+/** @import * as Api from "../types.d.ts" */
+/** @import { Framework } from "./middleware.js" */
+
+const { watchReplay } = require("./charge.js");
+const { middleware } = require("./middleware.js");
+
+/** @type {Framework} */
+const FASTIFY = {
+  setsLength: true,
+  raw: (reply) => reply.raw,
+  route: (request) => request.routeOptions?.url,
+  setHeaders(reply, headers) {
+    // Fastify would ignore the headers and skip the handler, and the grant would stay charged.
+    if (reply.sent) throw new Error("the request was answered while its rate limit was being checked");
+    reply.headers(headers);
+  },
+  refuse(reply, { status, body }) {
+    // Fastify adds a charset to the content type of a string, which would tell this refusal from that of `ifUnchecked`.
+    reply.code(status).send(new TextEncoder().encode(body));
+  },
+  expose(request, reply, grant) {
+    request.quorate = grant;
+    if (grant.replayed) watchReplay(grant, reply.raw);
+  },
+};
+
+/** @type {typeof Api.fastifyHook} */
+function fastifyHook(settings) {
+  return middleware("fastifyHook", settings, FASTIFY);
+}
+
+module.exports = { FASTIFY, fastifyHook };
