@@ -1,0 +1,3 @@
+import typescript from "typescript-eslint";
+
+export default [{ ignores: ["dist", "**/.venv", "**/target"] }, ...typescript.configs.recommended];

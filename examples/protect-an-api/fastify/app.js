@@ -1,0 +1,59 @@
+import cors from "@fastify/cors";
+import Fastify from "fastify";
+import { Client, addressKey, fastifyHook } from "quorate";
+
+/** @typedef {import("fastify").FastifyRequest} Request */
+
+/** @type {import("quorate").MiddlewareLimit<Request>[]} */
+const LIMITS = [
+  { policy: "per-user", key: (request) => request.user?.id, skip: (request) => !request.user },
+  { policy: "per-address" },
+  { policy: "global", key: () => "everyone" },
+  {
+    policy: "search",
+    key: (request) => request.user?.id ?? addressKey(request),
+    skip: (request) => request.routeOptions.url !== "/search", // the route, however the caller spells it
+  },
+];
+/** @param {Request} request */
+const isProbe = (request) => ["/health", "/metrics"].includes(request.routeOptions.url ?? "");
+
+/** @param {import("quorate").ClientOptions["onDecision"]} [onDecision] */
+export async function createApp(onDecision) {
+  const client = new Client({
+    url: process.env.QUORATE_URL,
+    // Applies only if no URL answers. List no policy that fails closed.
+    onUnavailable: { "per-user": "allow", "per-address": "allow", global: "allow", search: "allow" },
+    onDecision,
+  });
+  const app = Fastify({ trustProxy: process.env.TRUSTED_PROXIES ?? "10.0.0.0/8" });
+  const exposedHeaders = ["Retry-After", "X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset"];
+  await app.register(cors, { origin: ["https://app.example.com"], exposedHeaders });
+  // Charges the address for a request that reaches no other limiter, such as one with a wrong token.
+  app.addHook("onRequest", fastifyHook({ client, policy: "per-address", ifUnchecked: true, skip: isProbe }));
+  app.get("/health", async () => "ok");
+
+  await app.register(async (api) => {
+    // Your authentication. Here, "token-7" belongs to user 7.
+    api.decorateRequest("user", null);
+    api.addHook("onRequest", async (request, reply) => {
+      const { authorization } = request.headers;
+      const id = authorization?.match(/^Bearer token-(\d{1,3})$/)?.[1];
+      if (id) request.user = { id: Number(id) };
+      else if (authorization || request.routeOptions.url === "/me") {
+        return reply.code(401).header("www-authenticate", "Bearer").send({ error: "Unauthorized" });
+      }
+    });
+    api.addHook("preHandler", fastifyHook({ client, limits: LIMITS }));
+    api.get("/items", async () => []);
+    api.get("/search", async () => []);
+    api.get("/me", async (request) => request.user);
+  });
+  return app;
+}
+
+if (process.argv[1] === import.meta.filename) {
+  const app = await createApp();
+  await app.listen({ port: Number(process.env.PORT ?? 3000), host: process.env.HOST ?? "127.0.0.1" });
+  process.once("SIGTERM", () => app.close());
+}

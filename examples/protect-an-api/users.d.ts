@@ -1,0 +1,16 @@
+// The user that authentication adds to a request, as Passport and Fastify have applications declare it.
+import "fastify";
+
+declare global {
+  namespace Express {
+    interface User {
+      id: number;
+    }
+  }
+}
+
+declare module "fastify" {
+  interface FastifyRequest {
+    user: { id: number } | null;
+  }
+}
