@@ -8,8 +8,8 @@ use clap::{Arg, ArgAction, ArgMatches, CommandFactory as _, FromArgMatches as _,
 
 use super::{
     adjust, audit, backtest, bench, block, cert, check, cluster, completions, context, correct, credits, debug, erase,
-    examples, explain, keys, man, node, overrides, permit, plan, policy, request, reserve, reset, shard, snapshot,
-    token, top, unblock, usage,
+    examples, explain, false_positive, keys, man, node, overrides, permit, plan, policy, request, reserve, reset,
+    shard, snapshot, token, top, unblock, usage,
 };
 use crate::exit;
 use crate::global::{COMMON_HEADING, Global};
@@ -204,6 +204,9 @@ pub enum Command {
     /// Remove all that the cluster holds under a key
     #[command(display_order = 5)]
     Erase(erase::EraseArgs),
+    /// Report that a policy has denied a key wrongly
+    #[command(display_order = 6)]
+    FalsePositive(false_positive::FalsePositiveArgs),
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("explain alice --policy login", "Show it under one"),
     ("block login mallory 10m", "Deny a key for ten minutes"),
     ("unblock login mallory", "Let the key try again"),
+    ("false-positive login alice --note case-4711", "Record that a real user was locked out"),
     ("reset login alice", "Forget a user's failed logins"),
     ("override set daily-export acme --limit 100 --for 24h --reason migration", "Raise one key's limit for a day"),
     ("override set daily-export acme --limit 100 --until reset", "Raise it for the present window only"),

@@ -17,6 +17,7 @@ pub mod debug;
 pub mod erase;
 mod examples;
 pub mod explain;
+pub mod false_positive;
 mod key_warnings;
 pub mod keys;
 pub mod man;
@@ -133,5 +134,6 @@ fn dispatch(global: &Global, command: Command) -> Outcome {
         Command::Credits(command) => block_on(credits::run(global, command)),
         Command::Unblock(args) => block_on(unblock::run(global, args)),
         Command::Erase(args) => block_on(erase::run(global, args)),
+        Command::FalsePositive(args) => block_on(false_positive::run(global, args)),
     }
 }

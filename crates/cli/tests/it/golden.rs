@@ -97,6 +97,7 @@ fn help_texts_match() {
             &["credits", "add", "--help"],
             &["plan", "sync", "--help"],
             &["erase", "--help"],
+            &["false-positive", "--help"],
         ],
     );
 }

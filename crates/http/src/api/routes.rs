@@ -37,6 +37,7 @@ pub(super) static ROUTES: &[Route] = &[
     keys::UNBLOCK,
     keys::EXPLAIN,
     keys::ERASE,
+    keys::FALSE_POSITIVE,
     credits::ADD_CREDITS,
     credits::VOID_CREDITS,
     credits::GET_CREDITS,

@@ -149,6 +149,19 @@ async fn token_lifts_blocks_under_its_own_policies(admin: &Admin, gateway: &Gate
     assert_eq!([entry.principal, entry.target, entry.key], ["token:unlock", "signin", "kim"]);
 }
 
+async fn token_reports_false_positives_of_its_own_policies(admin: &Admin, gateway: &Gateway) {
+    let support = gateway.caller(&create_token(admin, "support", &["sign*"]).await);
+    let viewer = admin.token_create(NewToken::new("reader", Role::Viewer)).await.expect("a token can be created");
+    let report = |policy: &str| json!({ "policy": policy, "key": "kim", "note": "case 4711" });
+    assert_eq!(support.ok("false-positive", &report("signin")).await, json!({ "counted": true }));
+    assert_eq!(support.refused("false-positive", &report("api")).await, "403 forbidden");
+    assert_eq!(support.refused("false-positive", &report("signup")).await, "404 unknown_policy");
+    assert_eq!(gateway.caller(&viewer.token).refused("false-positive", &report("signin")).await, "403 forbidden");
+    let from_all = async || admin.policies().reports().await.ok().filter(|reports| reports.unheard.is_empty());
+    let counts = until("every node reports", from_all).await.false_positives;
+    assert_eq!(Vec::from_iter(counts), [("signin".to_owned(), 1)]);
+}
+
 async fn replays_are_marked_and_need_their_permit(first: &Caller, second: &Caller) {
     let take = async |caller: &Caller| {
         let (head, body) =
@@ -299,6 +312,7 @@ async fn keys_handles_and_tokens_hold_across_gateways_and_a_failover() {
         assert_eq!(caller.keyed("usage-1").ok("adjust", &adjust).await["remaining"], 60);
     }
     token_lifts_blocks_under_its_own_policies(&admin, &gateways[0], &first).await;
+    token_reports_false_positives_of_its_own_policies(&admin, &gateways[0]).await;
     replays_are_marked_and_need_their_permit(&first, &second).await;
     let other = gateways[0].caller(&create_token(&admin, "other", &[]).await);
     handles_work_once(&first, &second, &other).await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_client::{Client, Decision, ErrorKind};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::{apply, init_cluster, yearly};
+use quorate_tests::harness::tool::run;
 use quorate_tests::wait::until;
 
 async fn denial(client: &Client, key: &str) -> Decision {
@@ -35,6 +36,27 @@ async fn false_positive_reports_are_summed_over_nodes() {
     let gone = until("a report for the removed policy fails", refusal).await;
     assert_eq!(gone.kind(), ErrorKind::Invalid);
     assert!(admin.policies().reports().await.expect("a node answers").false_positives.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tool_reports_a_false_positive_with_its_key_and_note() {
+    let cluster = Cluster::start(1);
+    let admin = init_cluster(cluster.endpoints(), Some(1)).await;
+    apply(&admin, &yearly("yearly", 1)).await;
+    let endpoints = cluster.endpoints().join(",");
+    let report = |policy, note: &str| {
+        run("quorate", ["--endpoints", &endpoints, "false-positive", policy, "ann", "--note", note])
+    };
+
+    let (unknown, long) = (report("yearli", ""), report("yearly", &"n".repeat(513)));
+    assert!(unknown.code == 6 && unknown.stderr.contains("no policy is named \"yearli\""), "{unknown:?}");
+    assert!(long.code == 2 && long.stderr.contains("the note has 513 bytes; the maximum is 512"), "{long:?}");
+    let counted = report("yearly", "case\n4711");
+    assert_eq!(counted.code, 0, "{counted:?}");
+    let reports = admin.policies().reports().await.expect("the node answers");
+    assert_eq!(Vec::from_iter(reports.false_positives), [("yearly".to_owned(), 1)]);
+    let is_logged = || async { cluster.log(0).contains(r#"note=key="ann" case\n4711"#).then_some(()) };
+    until("the node logs the key and the note", is_logged).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -39,6 +39,7 @@ pub(super) fn of(command: &Command) -> Vec<Target> {
         Command::Peek(args) => (Some(&args.policy), &args.key, Purpose::Charge),
         Command::Reset(args) => (Some(&args.policy), &args.key, Purpose::Refer),
         Command::Explain(args) => (args.policy.as_ref(), &args.key, Purpose::Refer),
+        Command::FalsePositive(args) => (Some(&args.policy), &args.key, Purpose::Refer),
         Command::Erase(args) => (None, &args.key, Purpose::Refer),
         Command::Adjust(args) => (Some(&args.policy), &args.key, Purpose::Adjust),
         Command::Block(args) => (Some(&args.policy), &args.key, Purpose::Deny),

@@ -7,6 +7,7 @@ mod changes;
 mod credits;
 mod erase;
 mod explain;
+mod false_positive;
 mod overrides;
 mod plans;
 mod sync;
@@ -21,6 +22,7 @@ pub use self::changes::{PlanChangeResult, PlanWarning};
 pub use self::credits::CreditsQuery;
 pub use self::erase::Erasure;
 pub use self::explain::{Explanation, ForfeitReport, KeyReport, RecentDenial};
+pub use self::false_positive::Reported;
 pub use self::overrides::{KeyOverride, NewOverride, OverrideChange};
 pub use self::plans::{Page, Plan};
 #[cfg(feature = "testing")]

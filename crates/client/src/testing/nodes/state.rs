@@ -17,7 +17,7 @@ use super::limits::Records;
 use crate::testing::clock::Clock;
 use crate::testing::fake_shard::{Commands, FakeShard, Forced};
 use crate::testing::outcome::FrameOutcome;
-use crate::transport::wire::{ReportError, WireError};
+use crate::transport::wire::WireError;
 
 pub(super) const RING: RingSecret = RingSecret([3; 16]);
 pub(super) const TABLE: TableSecret = TableSecret([4; 16]);
@@ -179,14 +179,17 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn take_report(&mut self, report: &v1::FalsePositiveReport) -> Result<(), ReportError> {
+    pub(super) fn take_report(
+        &mut self,
+        report: &v1::FalsePositiveReport,
+    ) -> Result<v1::FalsePositiveReported, Status> {
         if let Some(unknown) = report.policies.iter().find(|name| self.policy(name).is_none()) {
-            return Err(ReportError::Refused(WireError::new(format!("no policy is named {unknown:?}"))));
+            return Err(Status::not_found(format!("no policy is named {unknown:?}")));
         }
         for name in &report.policies {
             *self.false_positives.entry(name.clone()).or_default() += 1;
         }
-        Ok(())
+        Ok(v1::FalsePositiveReported {})
     }
 
     /// Picks the outcome of the next frame. The script applies only to frames that belong to a session.

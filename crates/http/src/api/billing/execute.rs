@@ -34,6 +34,7 @@ pub(in crate::api) enum BillingCall {
     Unblock { policy: String, key: String },
     Explain { key: String, policy: Option<String> },
     Erase { key: String, force: bool, dry_run: bool },
+    FalsePositive { policy: String, key: String, note: String },
 }
 
 /// Returns whether the nodes refused a call because they are in no cluster yet, or have no connection to spare. A feature
@@ -131,6 +132,10 @@ impl BillingCall {
                 let was_blocked = admin.unblock(&policy, &key).await?.was_blocked;
                 forget(&policy, &key);
                 json!({ "was_blocked": was_blocked })
+            }
+            Self::FalsePositive { policy, key, note } => {
+                admin.report_false_positive(&policy, &key, &note).await?;
+                json!({ "counted": true })
             }
             Self::Explain { key, policy } => views::explanation(&admin.explain(&key, policy.as_deref()).await?),
             Self::Erase { key, dry_run: true, .. } => views::erasure(&admin.erase_preview(&key).await?),

@@ -161,3 +161,17 @@ async fn each_route_reports_unknown_names_a_bad_token_and_an_outage() {
         fake.nodes.set_unavailable(false);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn false_positive_is_counted_unless_it_is_invalid() {
+    let (fake, api) = start();
+    let mut report = json!({ "policy": "api", "key": "k".repeat(1_024) });
+    assert_eq!(ok(&api, "false-positive", &report).await, json!({ "counted": true }));
+    for (bytes, outcome) in [(512, (200, "")), (513, (400, "malformed"))] {
+        report["note"] = "n".repeat(bytes).into();
+        assert_eq!(call(&api, "false-positive", &report).await.outcome(), outcome);
+    }
+    let unknown = call(&api, "false-positive", &json!({ "policy": "apj", "key": "acme" })).await;
+    assert_eq!(unknown.outcome().1, "unknown_policy");
+    assert_eq!(fake.nodes.false_positives("api"), 2);
+}

@@ -37,6 +37,7 @@ pub(super) fn handler(path: &str) -> Reply<Handler> {
     routes! {
         rpc::admin::POLICY_GET => AdminCall::get_policy,
         rpc::admin::POLICY_LIST => |call, _| Ok(call.list_policies()),
+        rpc::checks::REPORT_FALSE_POSITIVE => |call, report| call.state.take_report(report),
         rpc::keys::ERASE => AdminCall::erase,
         rpc::keys::EXPLAIN => AdminCall::explain,
         rpc::keys::OVERRIDE_LIST => AdminCall::list_overrides,

@@ -1,4 +1,6 @@
-//! The routes that unblock, explain and erase a key.
+//! The routes that unblock, explain and erase a key, and report its denial as wrong.
+
+use quorate_client::admin::Admin;
 
 use super::{BillingCall, DRY_RUN, call};
 use crate::api::call::{Route, policy_and_key};
@@ -6,6 +8,8 @@ use crate::api::fields::{KEY, POLICY, POLICY_AND_KEY};
 use crate::api::schema::{Field, IdempotencyKey, Operation, Schema, Success, optional};
 
 const FORCE: Field = optional("force", Schema::BOOL.about("Whether to discard recorded totals and a balance too."));
+const NOTE: Field =
+    optional("note", Schema::text(Admin::NOTE_BYTES).about("Text for the node's log, in at most 512 bytes of UTF-8."));
 
 pub(in crate::api) const UNBLOCK: Route = Route {
     path: "/v1/unblock",
@@ -57,5 +61,24 @@ pub(in crate::api) const ERASE: Route = Route {
     decode: |body| {
         let key = body.text("key")?;
         call(BillingCall::Erase { key, force: body.flag("force")?, dry_run: body.flag("dry_run")? })
+    },
+};
+
+pub(in crate::api) const FALSE_POSITIVE: Route = Route {
+    path: "/v1/false-positive",
+    is_batched: false,
+    operation: Operation {
+        id: "reportFalsePositive",
+        summary: "Report that a policy has denied a key wrongly",
+        description: "A node counts the report, and logs the key and the note. No limit changes. Needs the role client \
+                      or operator. Idempotency-Key is ignored: a repeat counts again.",
+        example: r#"{"policy": "login", "key": "alice", "note": "case 4711"}"#,
+        idempotency_key: IdempotencyKey::Unused,
+        success: Success::new("Reported", "The report is counted."),
+    },
+    body: Schema::object("FalsePositiveRequest", &[POLICY, KEY, NOTE]),
+    decode: |body| {
+        let (policy, key) = policy_and_key(body)?;
+        call(BillingCall::FalsePositive { policy, key, note: body.optional_text("note")?.unwrap_or_default() })
     },
 };
