@@ -20,9 +20,6 @@ pub(crate) struct BacktestLayout {
     /// Read no column as the anchor
     #[arg(long, conflicts_with = "anchor", requires = "assignments", help_heading = HEADING)]
     no_anchor: bool,
-    /// Read only the rows that have one of these values, such as status=active,trialing; if repeated, all must hold
-    #[arg(long = "where", value_name = "COLUMN=VALUES", value_parser = Condition::parse, requires = "assignments", help_heading = HEADING)]
-    conditions: Vec<Condition>,
     /// Ignore the columns of scheduled changes
     #[arg(long, requires = "assignments", help_heading = HEADING)]
     no_scheduled: bool,
@@ -32,13 +29,13 @@ pub(crate) struct BacktestLayout {
 }
 
 impl BacktestLayout {
-    pub(crate) fn into_layout(self, date_order: Option<DateOrder>) -> Layout {
+    pub(crate) fn into_layout(self, conditions: Vec<Condition>, date_order: Option<DateOrder>) -> Layout {
         Layout {
             key: self.assignments_key,
             plan: self.assignments_plan,
             anchor: self.anchor,
             no_anchor: self.no_anchor,
-            conditions: self.conditions,
+            conditions,
             scheduled: !self.no_scheduled,
             no_scheduled: self.no_scheduled,
             trim_keys: self.trim_keys,

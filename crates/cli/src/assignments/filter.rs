@@ -9,14 +9,14 @@ use crate::input::names::quoted;
 
 /// A column, and the values of which a row must have one.
 #[derive(Clone, Debug)]
-pub(super) struct Condition {
+pub(crate) struct Condition {
     pub(super) column: String,
     values: Vec<String>,
 }
 
 impl Condition {
     /// Parses `COLUMN=A,B`. `COLUMN=` asks for an empty cell.
-    pub(super) fn parse(text: &str) -> Result<Condition, ArgumentError> {
+    pub(crate) fn parse(text: &str) -> Result<Condition, ArgumentError> {
         // Names match without their punctuation, so `status!=canceled` would select the opposite.
         let is_name = |column: &str| !column.is_empty() && !column.ends_with(['!', '<', '>', '~', '^']);
         match text.split_once('=') {

@@ -17,7 +17,7 @@ use quorate_core::{Assignment, PlanChange, PolicyDef, ScheduledChange};
 
 pub(crate) use self::backtest::BacktestLayout;
 pub(crate) use self::error::{FileError, Messages};
-use self::filter::Condition;
+pub(crate) use self::filter::Condition;
 use self::rows::Collector;
 use crate::input::date_order::DateOrder;
 use crate::input::epoch::TimeUnit;

@@ -39,7 +39,7 @@ pub(super) fn run(
     mut out: Option<&mut impl Write>,
     progress: &mut Progress,
 ) -> Result<Results, RunError> {
-    let Logs { requests, skipped, formats, key_treatment, warnings: log_warnings } =
+    let Logs { requests, skipped, filter, formats, key_treatment, warnings: log_warnings } =
         log::read(files, selection, progress)?;
     let policies = replay.policies().to_vec();
     let enabled: Vec<usize> = (0..policies.len()).filter(|index| policies[*index].mode != Mode::Disabled).collect();
@@ -97,7 +97,18 @@ pub(super) fn run(
     });
     let files = files.iter().map(|file| policies::name(file)).collect();
     let span = timeline.description("request");
-    Ok(Results { files, formats, key_sample, span, skipped, warnings, requests, assigned, ..tally.finish(policies)? })
+    Ok(Results {
+        files,
+        formats,
+        key_sample,
+        span,
+        skipped,
+        filter,
+        warnings,
+        requests,
+        assigned,
+        ..tally.finish(policies)?
+    })
 }
 
 /// Gives `key` the plan that its request names. It keeps its anchor.

@@ -8,7 +8,7 @@ use quorate_core::text::escape;
 use serde::Serialize;
 
 use super::denials::{Denials, DeniedKeys};
-use super::log::Skipped;
+use super::log::{Filter, Selected, Skipped};
 use super::replay::Assigned;
 use super::series::Series;
 use super::sort::Sorted;
@@ -101,6 +101,7 @@ pub(super) struct Results {
     pub(super) span: String,
     pub(super) forfeits: u64,
     pub(super) skipped: Skipped,
+    pub(super) filter: Filter,
     pub(super) warnings: Vec<String>,
     /// The requests in order of time. A trace's are kept only for a report.
     pub(super) requests: Sorted,
@@ -159,7 +160,7 @@ impl Results {
         self.policies.iter().map(PolicyResult::row).collect()
     }
 
-    /// Returns the lines that describe the input: its keys, its formats, its span, its forfeits and its skipped lines.
+    /// Returns the lines that describe the input: its keys, formats, selection, span, forfeits and skipped lines.
     pub(super) fn notes(&self) -> Vec<String> {
         let keys = self.key_sample.iter().map(|keys| format!("first keys: {keys}"));
         let formats = self.formats.iter().map(|format| format!("format: {format}"));
@@ -169,19 +170,29 @@ impl Results {
             more => format!(", with {} forfeits", count(more)),
         };
         let skipped = self.skipped.by_reason().into_iter().map(ToString::to_string);
-        keys.chain(formats).chain([format!("{}{forfeits}", self.span)]).chain(skipped).collect()
+        keys.chain(formats)
+            .chain(self.filter.summary())
+            .chain([format!("{}{forfeits}", self.span)])
+            .chain(skipped)
+            .collect()
     }
 
-    /// Writes one JSON object: `{"policies": [...]}`, with `forfeits` if there were any.
+    /// Writes one JSON object: `{"policies": [...]}`, with `forfeits` if there were any, and with `selected` and
+    /// `left_out` if there were conditions.
     pub(super) fn write_json(&self, out: &mut impl Write) -> io::Result<()> {
         #[derive(Serialize)]
         struct Policies<'a> {
             policies: Vec<Row<'a>>,
             #[serde(skip_serializing_if = "Option::is_none")]
             forfeits: Option<u64>,
+            #[serde(flatten)]
+            selected: Option<Selected>,
         }
         let forfeits = (self.forfeits > 0).then_some(self.forfeits);
-        serde_json::to_writer(&mut *out, &Policies { policies: self.rows(), forfeits })?;
+        serde_json::to_writer(
+            &mut *out,
+            &Policies { policies: self.rows(), forfeits, selected: self.filter.selected() },
+        )?;
         writeln!(out)
     }
 

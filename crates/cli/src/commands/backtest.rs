@@ -5,10 +5,12 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
 use quorate_client::identity::ClientIp;
+use quorate_core::text::escape;
 use regex::Regex;
 
-use crate::assignments::BacktestLayout;
-use crate::backtest::log::Selection;
+use crate::argument_error::ArgumentError;
+use crate::assignments::{self, BacktestLayout};
+use crate::backtest::log::{Condition, Selection};
 use crate::backtest::{BacktestError, Input, Job, RunError};
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
@@ -17,7 +19,8 @@ use crate::input::epoch::TimeUnit;
 use crate::output::{Format, note};
 
 const LOG_HEADING: &str = "Options for --log";
-const LOG_FLAGS: [&str; 11] = [
+const LOG_FLAGS: [&str; 12] = [
+    "log_where",
     "key",
     "cost",
     "limit",
@@ -34,8 +37,9 @@ const LOG_FLAGS: [&str; 11] = [
 /// Arguments of `backtest`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("input").args(["log", "trace"]).required(true))]
-#[command(after_help = r#"Example:
+#[command(after_help = r#"Examples:
   quorate backtest --policies policies.toml --log access.log --key ip --report report.html
+  quorate backtest --policies policies.toml --log access.log --key ip --policy search --where path=/search
 
 A log is a common or combined log, an Envoy, HAProxy, AWS load balancer or W3C log, JSON lines, or CSV or TSV
 with a header row. It may be compressed with gzip, and wrapped by Docker, Compose or Kubernetes. For any other
@@ -45,6 +49,9 @@ layout, give a regular expression with named groups:
 Field names match in any letter case. The standard formats have ip, method, path, status, bytes and more.
 Addresses lose their ports. Requests are sorted by time, and a time without a zone is UTC. Each policy checks
 every request on its own.
+
+A condition is FIELD=A,B or FIELD!=A,B, and * in a value stands for any characters. A value that starts with /
+is compared with the path, without the query string.
 
 A trace has one JSON event per line:
   {"at_us": 0, "policy": "per-user", "key": "alice", "cost": 2}     check (optional: "peek", "limit", "max_delay_us")
@@ -78,6 +85,10 @@ pub struct BacktestArgs {
     /// File that gives keys their plans and anchors, as for `plan import`
     #[arg(long, value_name = "FILE")]
     assignments: Option<PathBuf>,
+    /// Replay only the requests that meet a condition, such as path=/search. With --assignments, read only that file's
+    /// rows that do, such as status=active,trialing. If repeated, all must hold
+    #[arg(long = "where", value_name = "FIELD=VALUES")]
+    conditions: Vec<String>,
     /// Also write an HTML page with charts, the keys most affected, and suggested limits
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
@@ -106,6 +117,9 @@ pub struct BacktestArgs {
     #[arg(long, value_name = "BITS", requires = "trusted_proxies", help_heading = LOG_HEADING)]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=128))]
     ipv6_prefix: Option<u8>,
+    /// Like --where, but always selects the log's requests, also with --assignments
+    #[arg(long, value_name = "FIELD=VALUES", value_parser = Condition::parse, help_heading = LOG_HEADING)]
+    log_where: Vec<Condition>,
     /// Policy to run; repeatable [default: all]
     #[arg(long, value_name = "NAME", value_delimiter = ',', help_heading = LOG_HEADING)]
     policy: Vec<String>,
@@ -126,6 +140,7 @@ pub struct BacktestArgs {
 pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
     check_paths(&args)?;
     let proxies = proxies(&args)?;
+    let (conditions, row_conditions) = conditions(&args)?;
     let BacktestArgs {
         policies,
         log,
@@ -144,7 +159,7 @@ pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
         layout,
         ..
     } = args;
-    let assignments = assignments.map(|path| (path, layout.into_layout(date_order)));
+    let assignments = assignments.map(|path| (path, layout.into_layout(row_conditions, date_order)));
     let selection = Box::new(Selection {
         key,
         time,
@@ -156,6 +171,7 @@ pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
         plans: Vec::new(),
         pattern,
         proxies,
+        conditions,
     });
     let input = trace.map_or(Input::Logs { files: log, selection, policies: policy }, Input::Trace);
     // A bar would mix with the results that scroll by.
@@ -171,6 +187,26 @@ pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
         Err(error @ RunError::UnknownPolicy(_)) => Err(Failure::new(Code::NotFound, error)),
         Err(error) => Err(Failure::failed(error)),
     }
+}
+
+/// Returns the conditions on the log's requests, and those on the rows of the assignments.
+fn conditions(args: &BacktestArgs) -> Result<(Vec<Condition>, Vec<assignments::Condition>), Failure> {
+    let (mut on_requests, mut on_rows) = (args.log_where.clone(), Vec::new());
+    for text in &args.conditions {
+        let invalid = |error: ArgumentError| {
+            Failure::usage(format!("invalid value '{}' for --where: {error}", escape::line(text)))
+        };
+        if args.assignments.is_some() {
+            on_rows.push(assignments::Condition::parse(text).map_err(invalid)?);
+        } else if args.trace.is_some() {
+            return Err(Failure::usage(
+                "--where selects the requests of --log or the rows of --assignments, not a trace",
+            ));
+        } else {
+            on_requests.push(Condition::parse(text).map_err(invalid)?);
+        }
+    }
+    Ok((on_requests, on_rows))
 }
 
 /// Returns the resolver for the trusted proxies, if there are any. Fails if a network is malformed.

@@ -565,3 +565,116 @@ fn keys_get_their_plans_from_a_file_or_a_field() {
         assert_eq!(err.contains(warning.unwrap_or("warning")), warning.is_some(), "{flags}: {err}");
     }
 }
+
+/// The method and the URL of some requests, whose keys are `a`, `b` and so on.
+const ROUTES: [(&str, &str); 6] = [
+    ("GET", "/search"),
+    ("GET", "/search?q=/items"),
+    ("POST", "https://example.com/search?page=2&q=x"),
+    ("GET", "/searches"),
+    ("GET", "/users/7/posts?next=/search"),
+    ("HEAD", "/health"),
+];
+
+/// Returns `header`, and a line for each of [`ROUTES`] that follows `template`.
+fn route_log(header: &str, template: &str) -> String {
+    let line = |((method, url), key): ((&str, &str), char)| {
+        template.replace("METHOD", method).replace("URL", url).replace("KEY", &key.to_string()) + "\n"
+    };
+    header.to_owned() + &ROUTES.into_iter().zip('a'..).map(line).collect::<String>()
+}
+
+fn route_table() -> String {
+    route_log("time,user,method,url\n", "2026-03-02T12:00:00Z,KEY,METHOD,URL")
+}
+
+fn selected_keys(log: &str, flags: &str) -> String {
+    requests(log, &format!("--key user {flags}")).iter().map(|request| request.split(' ').nth(1).unwrap()).collect()
+}
+
+#[test]
+fn condition_selects_a_route_in_every_format() {
+    let common = r#"192.0.2.1 - KEY [02/Mar/2026:12:00:00 +0000] "METHOD URL HTTP/1.1" 200 5"#;
+    let json = r#"{"time": "2026-03-02T12:00:00Z", "user": "KEY", "http": {"request": "METHOD URL HTTP/2.0"}}"#;
+    for (log, flags) in [
+        (route_log("", common), "--where path=/search"),
+        (
+            route_log("", common),
+            "--where url=/search --cost status --limit bytes --plan host --trusted-proxies 10.0.0.0/8",
+        ),
+        (route_log("", json), "--where http.request=/search"),
+        (route_table(), "--where URL=/search"),
+        (route_log("#Fields: date time user cs-uri\n", "2026-03-02 12:00:00 KEY URL"), "--where cs-uri=/search"),
+        (route_log("", "1772452800;KEY;URL"), "--pattern ^(?<time>.*);(?<user>.*);(?<to>.*) --where to=/search"),
+    ] {
+        assert_eq!(selected_keys(&log, flags), "abc", "{flags}");
+    }
+}
+
+#[test]
+fn conditions_have_alternatives_wildcards_and_negation() {
+    for (conditions, keys) in [
+        ("url=/search*", "abcd"),
+        ("url=/users/*/posts,/health", "ef"),
+        ("url=/search?*q=*", "bc"),
+        ("url=*search*search*,*s*r*h", "ae"),
+        ("url!=/health,/search", "de"),
+        ("url=/search --where method=get", "ab"),
+        ("url=/search --log-where method!=GET", "c"),
+    ] {
+        assert_eq!(selected_keys(&route_table(), &format!("--where {conditions}")), keys, "{conditions}");
+    }
+}
+
+#[test]
+fn lines_that_are_left_out_are_counted_and_still_settle_the_date_order() {
+    let log = "time,user,path\n02/03/2026 12:00,a,/search\n13/03/2026 12:00,,/items\n13/03/2026 12:01,b,-\n";
+    let folder = Folder::new(POLICIES).with("log", log);
+    let Output { out, err, .. } = folder.run("--log log --key user --where path=/search --report page.html");
+    let summary = "selected 1 of 3 requests: path=/search";
+    assert!(out.contains(summary) && out.contains("2026-03-02") && !out.contains("skipped"), "{out}{err}");
+    assert_eq!(err, "");
+    assert!(fs::read_to_string(folder.0.path().join("page.html")).unwrap().contains(summary));
+    for (condition, counts) in [("path=", [1, 2]), ("path!=", [2, 1]), ("path=*", [2, 1])] {
+        let totals: Value =
+            folder.run(&format!("--log log --key user --where {condition} -o json")).out.parse().unwrap();
+        assert_eq!([&totals["selected"], &totals["left_out"]], counts, "{condition}");
+    }
+}
+
+#[test]
+fn mistaken_condition_is_loud() {
+    let folder = Folder::new(POLICIES).with("log", route_table());
+    for (conditions, code, message) in [
+        ("ulr=/search", 1, r#"there is no column "ulr"; the columns are"#),
+        (
+            "method=GET --where url=/serach",
+            1,
+            r#"no request has url=/serach; the first values of "url" are "/search", "#,
+        ),
+        ("url=/search --where url=/health", 1, "no request meets all of url=/search and url=/health"),
+        ("url=/search,/helth", 0, r#"warning: no request matches "/helth""#),
+        ("url!=/helth", 0, r#"warning: no request matches "/helth""#),
+        ("url", 2, "expected FIELD=VALUES"),
+        ("time>=5", 2, "expected FIELD=VALUES"),
+    ] {
+        let output = folder.run(&format!("--log log --key user --where {conditions}"));
+        assert!(output.code == code && output.err.contains(message), "{conditions}: {}", output.err);
+    }
+    assert_eq!(folder.run("--trace log --where url=/search").code, 2);
+}
+
+#[test]
+fn where_selects_rows_if_there_are_assignments() {
+    let policies = format!("{POLICIES}\n[[plan]]\nname = 'pro'\nlimits.p = {{ capacity = 9 }}");
+    let folder = Folder::new(&policies)
+        .with("log", "time,user,status\n1772452800,a,200\n1772452801,b,200\n1772452802,c,404\n")
+        .with("plans.csv", "key,plan,status\na,pro,Past due\nb,pro,canceled\n");
+    let run = |flags: &str| folder.run(&format!("--log log --key user --assignments plans.csv -o jsonl {flags}"));
+    let limits = |flags| {
+        Vec::from_iter(run(flags).out.lines().map(|line| line.parse::<Value>().unwrap()["limit"].as_u64().unwrap()))
+    };
+    assert_eq!(limits("--where status=past_due"), [9, 1, 1]);
+    assert_eq!(limits("--where status=past_due --log-where status=2*"), [9, 1]);
+    assert_eq!(run("--where status!=canceled").code, 2);
+}

@@ -105,13 +105,7 @@ impl<'a> Entry<'a> {
         match field {
             Field::Method => request().0,
             Field::Url => url(),
-            Field::Path => {
-                let url = url().split('?').next().unwrap_or_default();
-                match url.split_once("://").filter(|_| !url.starts_with('/')) {
-                    Some((_, rest)) => rest.find('/').map_or("/", |start| &rest[start..]),
-                    None => url,
-                }
-            }
+            Field::Path => path(url()),
             Field::Bytes | Field::BytesReceived if self.0[field as usize] == "-" => "0",
             // Servers also append other values to the combined format.
             Field::ForwardedFor if address::first(self.0[field as usize]).is_none() => "",
@@ -183,6 +177,15 @@ impl AccessFormat {
             AccessFormat::LoadBalancer => load_balancer(line.trim_ascii()),
             AccessFormat::Haproxy => haproxy(line.trim_ascii()),
         }
+    }
+}
+
+/// Returns `url` without its scheme, host and query.
+pub(super) fn path(url: &str) -> &str {
+    let url = url.split('?').next().unwrap_or_default();
+    match url.split_once("://").filter(|_| !url.starts_with('/')) {
+        Some((_, rest)) => rest.find('/').map_or("/", |start| &rest[start..]),
+        None => url,
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reads the requests of access logs and exports, and sorts them by time.
 //!
 //! ```text
-//! file ─► lines ─► wrapper ─► access | export | pattern | w3c: fields ─► requests ─► sort
+//! file ─► lines ─► wrapper ─► access | export | pattern | w3c: fields ─► filter ─► requests ─► sort
 //! ```
 //!
 //! `format` recognizes each file's wrappers and format from its first lines.
@@ -9,6 +9,7 @@
 mod access;
 mod address;
 mod export;
+mod filter;
 mod first_column;
 mod format;
 mod pattern;
@@ -24,6 +25,8 @@ use quorate_core::text::escape;
 
 use self::access::AccessFormat;
 use self::address::Addresses;
+pub(crate) use self::filter::Condition;
+pub(super) use self::filter::{Filter, Selected};
 use self::first_column::Counts;
 use self::format::Format;
 use self::requests::Requests;
@@ -42,6 +45,7 @@ use crate::policies;
 pub(super) struct Logs {
     pub(super) requests: Sorted,
     pub(super) skipped: Skipped,
+    pub(super) filter: Filter,
     /// The distinct formats of the files, each with the fields that gave the time. Escaped for display.
     pub(super) formats: Vec<String>,
     /// How the keys differ from the logged values, if they do.
@@ -49,10 +53,11 @@ pub(super) struct Logs {
     pub(super) warnings: Vec<String>,
 }
 
-/// Reads `files`. Fails if a file is unreadable or ambiguous, or if there are lines but none holds a request.
+/// Reads `files`. Fails if a file is unreadable or ambiguous, or if there are lines but none holds a selected request.
 pub(super) fn read(files: &[PathBuf], selection: &Selection, progress: &mut Progress) -> Result<Logs, RunError> {
     let (mut sorter, mut skipped, mut formats) = (Sorter::default(), Skipped::default(), Vec::new());
     let mut addresses = Addresses::new(selection.proxies.clone());
+    let mut filter = Filter::new(&selection.conditions);
     let mut warnings = Vec::new();
     for file in files {
         let name = policies::name(file);
@@ -67,7 +72,7 @@ pub(super) fn read(files: &[PathBuf], selection: &Selection, progress: &mut Prog
         if sample.is_empty() {
             continue;
         }
-        let shared = (&mut sorter, &mut skipped, &mut addresses);
+        let shared = (&mut sorter, &mut skipped, &mut addresses, &mut filter);
         let mut requests = Requests::new(&name, selection.clone(), shared, (progress, &position));
         let format = match format::detect(sample, selection, &wrappers).map_err(|message| requests.error(message))? {
             Format::Access(format) => {
@@ -89,20 +94,25 @@ pub(super) fn read(files: &[PathBuf], selection: &Selection, progress: &mut Prog
         }
     }
     let requests = sorter.finish()?;
+    let place = if let [only] = files { policies::name(only) } else { "the logs".into() };
+    if let Some(message) = filter.error() {
+        return Err(RunError::Log { place, message });
+    }
     if requests.records() == 0 && skipped.total() > 0 {
         let reasons: Vec<String> = skipped.by_reason().iter().map(ToString::to_string).collect();
-        let place = if let [only] = files { policies::name(only) } else { "the logs".into() };
         let key = names::listed(selection.key.iter().map(String::as_str));
         let cost = selection.cost.as_ref().map(|cost| format!(" and the cost {}", names::quoted(cost)));
         let fields = format!("the key {key}{}", cost.unwrap_or_default());
-        let message = format!("no line holds a request with {fields}; {}", reasons.join("; "));
+        let line = if filter.counts.left_out > 0 { "selected line" } else { "line" };
+        let message = format!("no {line} holds a request with {fields}; {}", reasons.join("; "));
         return Err(RunError::Log { place, message });
     }
     warnings.extend(addresses.warnings(requests.records()));
-    if skipped.total() > requests.records() {
+    warnings.extend(filter.warnings());
+    if skipped.total() > requests.records() + filter.counts.left_out {
         warnings.push("most lines were skipped; if the format is not the right one, use --pattern".into());
     }
-    Ok(Logs { requests, skipped, formats, key_treatment: addresses.treatment(), warnings })
+    Ok(Logs { requests, skipped, filter, formats, key_treatment: addresses.treatment(), warnings })
 }
 
 /// Returns a warning if the first column may have been misread.

@@ -9,6 +9,7 @@ use quorate_core::text::number::parse_cost;
 use regex::Regex;
 
 use super::address::{self, Addresses, Route};
+use super::filter::{Condition, Filter};
 use super::skipped::{Reason, Skipped};
 use crate::backtest::error::RunError;
 use crate::backtest::progress::Progress;
@@ -41,6 +42,8 @@ pub(crate) struct Selection {
     pub(crate) pattern: Option<Regex>,
     /// The trusted proxies, behind which the clients are found.
     pub(crate) proxies: Option<ClientIp>,
+    /// The conditions that a request must meet to be replayed.
+    pub(crate) conditions: Vec<Condition>,
 }
 
 impl Selection {
@@ -56,6 +59,14 @@ impl Selection {
     fn limit_place(&self) -> usize {
         self.cost_place() + usize::from(self.cost.is_some())
     }
+
+    fn plan_place(&self) -> usize {
+        self.limit_place() + usize::from(self.limit.is_some())
+    }
+
+    fn conditions_place(&self) -> usize {
+        self.plan_place() + usize::from(self.plan.is_some())
+    }
 }
 
 /// The collector of one file's requests. A format fills `values` and calls [`add`](Self::add) for each line.
@@ -69,13 +80,14 @@ pub(super) struct Requests<'a> {
     pub(super) values: Vec<String>,
     /// True if a comma in a number may be a decimal comma.
     pub(super) has_decimal_comma: bool,
-    /// The number of requests found.
+    /// The number of requests found, selected or not.
     pub(super) found: u64,
     /// A warning about the first plan that the policy file lacks.
     pub(super) unknown_plan: Option<String>,
     sorter: &'a mut Sorter,
     skipped: &'a mut Skipped,
     addresses: &'a mut Addresses,
+    filter: &'a mut Filter,
     /// For each field of the key, whether its name says that it holds addresses.
     is_address: Vec<bool>,
     progress: &'a mut Progress,
@@ -106,7 +118,7 @@ impl<'a> Requests<'a> {
     pub(super) fn new(
         file: &'a str,
         selection: Selection,
-        (sorter, skipped, addresses): (&'a mut Sorter, &'a mut Skipped, &'a mut Addresses),
+        (sorter, skipped, addresses, filter): (&'a mut Sorter, &'a mut Skipped, &'a mut Addresses, &'a mut Filter),
         (progress, position): (&'a mut Progress, &'a dyn Fn() -> u64),
     ) -> Requests<'a> {
         let is_address = selection.key.iter().map(|name| address::is_address_name(name)).collect();
@@ -122,6 +134,7 @@ impl<'a> Requests<'a> {
             sorter,
             skipped,
             addresses,
+            filter,
             is_address,
             progress,
             position,
@@ -142,12 +155,13 @@ impl<'a> Requests<'a> {
         Ok(self.names())
     }
 
-    /// Returns the names of the selected fields, in this order: key, time, cost, limit, plan, route.
+    /// Returns the names of the selected fields, in this order: key, time, cost, limit, plan, conditions, route.
     pub(super) fn names(&mut self) -> Vec<String> {
-        let Selection { key, time, cost, limit, plan, .. } = &self.selection;
+        let Selection { key, time, cost, limit, plan, conditions, .. } = &self.selection;
+        let tested = conditions.iter().map(|condition| &condition.field);
         let route = self.route.iter().flat_map(|route| [&route.forwarded, &route.peer]);
         let names: Vec<String> =
-            key.iter().chain(time).chain(cost).chain(limit).chain(plan).chain(route).cloned().collect();
+            key.iter().chain(time).chain(cost).chain(limit).chain(plan).chain(tested).chain(route).cloned().collect();
         self.values.resize(names.len(), String::new());
         names
     }
@@ -177,9 +191,13 @@ impl<'a> Requests<'a> {
         self.skipped.add(reason, self.file, line, text);
     }
 
-    /// Adds the request that `values` describe, or counts the line as skipped.
+    /// Adds the request that `values` describe, or counts the line as skipped or left out.
     pub(super) fn add(&mut self, line: u64) -> Result<(), RunError> {
         self.progress.step(|_| (self.position)());
+        if !self.filter.admits(&self.values[self.selection.conditions_place()..]) {
+            self.learn_from_time(line);
+            return Ok(());
+        }
         self.resolve_addresses();
         let (day_first, month_first, value, limit) = match self.read(line) {
             Ok(request) => request,
@@ -233,6 +251,14 @@ impl<'a> Requests<'a> {
             self.sorter.push(record)?;
         }
         Ok(())
+    }
+
+    /// Reads the time of a request that is left out, since it can settle the order of day and month, or the unit.
+    fn learn_from_time(&mut self, line: u64) {
+        let parts = &self.values[self.selection.key.len()..self.selection.cost_place()];
+        if join(parts, ' ', &mut self.time) && self.read_time(line).is_ok() {
+            self.found += 1;
+        }
     }
 
     fn resolve_addresses(&mut self) {
@@ -328,8 +354,8 @@ impl<'a> Requests<'a> {
 
     /// Returns the index of the request's plan, which is past the end for an unknown one.
     fn read_plan(&mut self, line: u64) -> Option<usize> {
-        let Selection { plan: Some(_), plans, limit, .. } = &self.selection else { return None };
-        let name = &self.values[self.selection.limit_place() + usize::from(limit.is_some())];
+        let Selection { plan: Some(_), plans, .. } = &self.selection else { return None };
+        let name = &self.values[self.selection.plan_place()];
         if is_absent(name) {
             return None;
         }
