@@ -12,6 +12,7 @@ mod rules;
 mod target;
 #[cfg(test)]
 mod tests;
+mod unlisted;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -38,6 +39,7 @@ pub(crate) use self::file::parse;
 pub(crate) use self::path::Readings;
 use self::rules::{Found, RuleLimit, Rules};
 use self::target::Target;
+use self::unlisted::UnlistedProxies;
 use crate::caps;
 use crate::error::Error;
 use crate::missing::MissingPolicies;
@@ -51,6 +53,7 @@ pub(crate) struct ForwardAuth {
     client: Client,
     responder: Responder,
     log: Throttle,
+    unlisted: UnlistedProxies,
     pub(crate) missing: MissingPolicies,
 }
 
@@ -77,7 +80,8 @@ impl ForwardAuth {
             ),
             None => None,
         };
-        Ok(Arc::new(ForwardAuth { rules, client, responder, log: Throttle::default(), missing: Default::default() }))
+        let (log, unlisted, missing) = Default::default();
+        Ok(Arc::new(ForwardAuth { rules, client, responder, log, unlisted, missing }))
     }
 
     /// Returns `/auth` and `/auth/nginx`.
@@ -119,6 +123,7 @@ impl ForwardAuth {
             Ok(selected) => selected,
             Err(refusal) => return self.refuse(&refusal),
         };
+        self.unlisted.observe(&request, &rules.client_ip);
         // A counter that several rules name is charged once, at the highest of their costs and floors.
         let mut charges: Vec<(&str, String, u64, Floor)> = Vec::new();
         for rule in selected {
