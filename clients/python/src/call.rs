@@ -16,6 +16,7 @@ use quorate_client::Error;
 
 use crate::error::{invalid, raise};
 use crate::process::{Process, ProcessBound, lock};
+use crate::warnings;
 
 /// How often a blocked thread runs Python's signal handlers.
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(50);
@@ -33,7 +34,21 @@ impl Call {
         T: for<'py> IntoPyObject<'py> + Send + 'static,
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
-        let output = |result: Result<T, Error>| -> Output { Box::new(|py| result.map_err(raise)?.into_py_any(py)) };
+        Call::converting(process, future, |py, result| result.map_err(raise)?.into_py_any(py))
+    }
+
+    /// Like [`new`](Self::new), with the function that makes a Python object of the future's output.
+    pub(crate) fn converting<T: Send + 'static>(
+        process: &'static Process,
+        future: impl Future<Output = T> + Send + 'static,
+        convert: impl FnOnce(Python<'_>, T) -> PyResult<Py<PyAny>> + Send + 'static,
+    ) -> Call {
+        let output = |result| -> Output {
+            Box::new(|py| {
+                warnings::flush(py);
+                convert(py, result)
+            })
+        };
         Call(ProcessBound::new(process, Some(future.map(output).boxed())))
     }
 

@@ -21,6 +21,7 @@ use crate::decision::{Adjusted, Decision, ResetOutcome};
 use crate::error::{closed, invalid, raise};
 use crate::fake::FakeCluster;
 use crate::grants::{Permit, Reservation};
+use crate::observer::{Decided, Observer};
 use crate::plan_state::PlanState;
 use crate::plans::{Billing, OverrideFields};
 use crate::process::{Process, ProcessBound, lock};
@@ -38,6 +39,8 @@ pub(crate) struct Settings<'py> {
     remember_denials: Any<'py>,
     lost_policies_as_outage: bool,
     on_unavailable: HashMap<String, String>,
+    fail_open_until_connected: Vec<String>,
+    observer: Py<PyAny>,
     tls_ca: Option<PathBuf>,
     tls_cert: Option<PathBuf>,
     tls_key: Option<PathBuf>,
@@ -80,6 +83,7 @@ pub(crate) struct Connection {
     credentials: Credentials,
     connect_timeout: Duration,
     fake: Option<Py<FakeCluster>>,
+    observer: Arc<Observer>,
     /// Only locked with the GIL.
     started: Mutex<Option<ProcessBound<Arc<Started>>>>,
     is_closed: AtomicBool,
@@ -129,6 +133,22 @@ impl Connection {
         })
     }
 
+    /// Like [`call`], for a call that decides on `limits`. The observer gets its outcome.
+    fn decide<T: Decided, F>(
+        &self,
+        started: Arc<Started>,
+        limits: Vec<LimitSpec>,
+        run: impl FnOnce(Client, &'static Process, Arc<Vec<LimitSpec>>) -> F + Send + 'static,
+    ) -> Call
+    where
+        F: Future<Output = Result<T, Error>> + Send,
+    {
+        let (process, observer, limits) = (started.process(), Arc::clone(&self.observer), Arc::new(limits));
+        let shared = Arc::clone(&limits);
+        let future = async move { run(started.connected().await, process, shared).await };
+        Call::converting(process, future, move |py, result| observer.report(py, &limits, result))
+    }
+
     /// Returns this process's client, if it has one.
     pub(crate) fn client(&self) -> Option<Client> {
         self.running().map(|started| started.client().clone())
@@ -153,6 +173,7 @@ impl Connection {
         let mut builder = Client::builder()
             .deadline(timeout)
             .connect_timeout(connect_timeout)
+            .fail_open_until_connected(settings.fail_open_until_connected)
             .lost_policies_as_outage(settings.lost_policies_as_outage)
             .remember_denials(duration("remember_denials", &settings.remember_denials)?);
         for (policy, name) in settings.on_unavailable {
@@ -177,12 +198,18 @@ impl Connection {
             allows_plaintext_token: settings.allow_plaintext_token,
         };
         let (endpoints, fake, (started, is_closed)) = (settings.endpoints, settings.fake, Default::default());
-        let connection = Connection { endpoints, builder, credentials, connect_timeout, fake, started, is_closed };
+        let observer = Arc::new(Observer::new(settings.observer));
+        let connection =
+            Connection { endpoints, builder, credentials, connect_timeout, fake, observer, started, is_closed };
         if connection.fake.is_none() {
             // This validates the endpoints and the credentials, and connects to nothing.
             connection.builder()?.limits().map_err(raise)?;
         }
         Ok(connection)
+    }
+
+    fn set_has_hook(&self, has_hook: bool) {
+        self.observer.set_has_hook(has_hook);
     }
 
     #[pyo3(signature = (limits, max_delay=None, request=None, timeout=None, on_unavailable=None))]
@@ -198,7 +225,7 @@ impl Connection {
         let options = Options::read(timeout, on_unavailable)?;
         let max_delay = optional_duration("max_delay", max_delay)?;
         let request = Request::read(request)?;
-        Ok(call(self.start_request(py, &request)?, async move |client, process| {
+        Ok(self.decide(self.start_request(py, &request)?, limits, async move |client, process, limits| {
             let check = client.check_all(limits.iter().map(LimitSpec::borrowed)).with(max_delay, Check::max_delay);
             let check = check.with(options.timeout, Check::deadline).with(options.fallback, Check::on_unavailable);
             Ok(Decision::new(process, check.with(request.id, Check::request_id).await?))
@@ -232,7 +259,7 @@ impl Connection {
         let options = Options::read(None, on_unavailable)?;
         let wait = optional_duration("the wait", wait)?;
         let request = Request::read(request)?;
-        Ok(call(self.start_request(py, &request)?, async move |client, process| {
+        Ok(self.decide(self.start_request(py, &request)?, limits, async move |client, process, limits| {
             let acquire = client.acquire_all(limits.iter().map(LimitSpec::borrowed));
             let acquire = acquire.with(wait, Acquire::deadline).with(request.id, Acquire::request_id);
             let acquire = if waits_for_settlements { acquire.wait_for_settlements() } else { acquire };
@@ -258,7 +285,7 @@ impl Connection {
         let has_request_id = request.id.is_some();
         let started = self.start_request(py, &request)?;
         started.expect_corrections();
-        Ok(call(Arc::clone(&started), async move |client, _| {
+        Ok(self.decide(Arc::clone(&started), limits, async move |client, _, limits| {
             let reserve = client.reserve_all(limits.iter().map(LimitSpec::borrowed)).with(ttl, Reserve::ttl);
             let reserve = reserve.with(wait, Reserve::wait).with(options.timeout, Reserve::deadline);
             let reserve = reserve.with(request.id, Reserve::request_id).with(options.fallback, Reserve::on_unavailable);
@@ -277,7 +304,7 @@ impl Connection {
     ) -> PyResult<Call> {
         let options = Options::read(timeout, on_unavailable)?;
         let wait = optional_duration("the wait", wait)?;
-        Ok(call(self.start(py)?, async move |client, process| {
+        Ok(self.decide(self.start(py)?, limits, async move |client, process, limits| {
             let take = client.permit_all(limits.iter().map(LimitSpec::borrowed)).with(wait, TakePermit::wait);
             let take = take.with(options.timeout, TakePermit::deadline);
             Ok(Permit::new(process, take.with(options.fallback, TakePermit::on_unavailable).await?))
@@ -297,7 +324,9 @@ impl Connection {
         if let (Some(timeout), Some(first)) = (timeout, limits.first()) {
             started.register_timeout(py, &first.policy, timeout);
         }
-        Ok(call(started, async move |client, process| admission::admit(process, &client, &limits, id, timeout).await))
+        Ok(self.decide(started, limits, async move |client, process, limits| {
+            admission::admit(process, &client, &limits, id, timeout).await
+        }))
     }
 
     fn settle(&self, py: Python<'_>, handle: Any<'_>, actual: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {

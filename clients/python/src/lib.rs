@@ -21,6 +21,7 @@ mod error;
 mod explanation;
 mod fake;
 mod grants;
+mod observer;
 mod overrides;
 mod plan_state;
 mod plans;
@@ -30,6 +31,7 @@ mod started;
 mod subscriptions;
 mod target;
 mod times;
+mod warnings;
 
 #[pyo3::pymodule]
 mod _native {
@@ -63,4 +65,9 @@ mod _native {
     use crate::started::close_all;
     #[pymodule_export]
     use crate::subscriptions::{Assignment, ScheduledChange, Subscription};
+
+    #[pymodule_init]
+    fn init() {
+        crate::warnings::collect();
+    }
 }

@@ -12,6 +12,7 @@ use crate::arguments::With as _;
 use crate::connection::Connection;
 use crate::decision::Decision;
 use crate::error::{Failure, invalid};
+use crate::warnings;
 
 const DIALECTS: [(&str, Dialect); 6] = [
     ("x-ratelimit", Dialect::XRateLimit),
@@ -90,27 +91,50 @@ fn forwarded_address(text: &str) -> Option<IpAddr> {
     identity::ClientIp::peer().local_proxy().address(&request.into_parts().0)
 }
 
+fn peer_address(peer: &str) -> Option<IpAddr> {
+    peer.split('%').next()?.parse().ok().or_else(|| forwarded_address(peer))
+}
+
+fn request(peer: Option<IpAddr>, forwarded_for: &[String]) -> Option<identity::Parts> {
+    let mut request = Request::builder();
+    if let Some(peer) = peer {
+        request = request.extension(Peer(SocketAddr::new(peer, 0)));
+    }
+    for value in forwarded_for {
+        // A caller must not lose its key by sending a header that cannot be represented.
+        request = request.header("x-forwarded-for", value.replace(|it: char| it.is_control() && it != '\t', "?"));
+    }
+    Some(request.body(()).ok()?.into_parts().0)
+}
+
 #[pyclass(frozen, module = "quorate._native")]
-pub(crate) struct ClientIp(identity::ClientIp);
+pub(crate) struct ClientIp {
+    behind_proxies: identity::ClientIp,
+    /// Trusts nobody, and so only turns an address into its key.
+    direct: identity::ClientIp,
+}
 
 #[pymethods]
 impl ClientIp {
     #[new]
     fn new(trusted_proxies: Vec<String>) -> PyResult<ClientIp> {
-        if trusted_proxies.is_empty() {
-            return Ok(ClientIp(identity::ClientIp::peer()));
-        }
-        identity::ClientIp::trusted(trusted_proxies).map(ClientIp).map_err(invalid)
+        let behind_proxies = identity::ClientIp::trusted(trusted_proxies).map_err(invalid)?;
+        Ok(ClientIp { behind_proxies, direct: identity::ClientIp::peer() })
     }
 
     /// Returns the key of the client behind `peer`, or `None` if that is no IP address.
-    fn key(&self, peer: &str, forwarded_for: Vec<String>) -> Option<String> {
-        let address = peer.split('%').next()?.parse().ok().or_else(|| forwarded_address(peer))?;
-        let mut request = Request::builder().extension(Peer(SocketAddr::new(address, 0)));
-        for value in forwarded_for {
-            // A caller must not lose its key by sending a header that cannot be represented.
-            request = request.header("x-forwarded-for", value.replace(|it: char| it.is_control() && it != '\t', "?"));
-        }
-        self.0.identify(&request.body(()).ok()?.into_parts().0)
+    fn key(&self, py: Python<'_>, peer: &str, forwarded_for: Vec<String>) -> Option<String> {
+        let key = self.behind_proxies.identify(&request(Some(peer_address(peer)?), &forwarded_for)?);
+        warnings::flush(py);
+        key
+    }
+
+    /// Like `key`, without warnings. If `peer` is `None`, it is taken for a trusted proxy.
+    fn quiet_key(&self, peer: Option<&str>, forwarded_for: Vec<String>) -> Option<String> {
+        let client = match peer {
+            Some(peer) => self.behind_proxies.address(&request(Some(peer_address(peer)?), &forwarded_for)?),
+            None => self.behind_proxies.clone().local_proxy().address(&request(None, &forwarded_for)?),
+        };
+        self.direct.identify(&request(Some(client?), &[])?)
     }
 }

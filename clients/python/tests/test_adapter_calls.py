@@ -255,3 +255,33 @@ def test_repeated_aligned_denials_make_no_log_entries(cluster: Cluster) -> None:
         # An attempt can meet the end of the hour, or an entry that the leader makes by itself.
         for limit in ("10/hour", "1000/day", "1000/hour"):
             assert 0 in (entries(aligned_limiter(client), f"k{attempt}", limit) for attempt in range(30)), limit
+
+
+@both_modes
+@pytest.mark.parametrize("strategy", strategies.STRATEGIES)
+@pytest.mark.parametrize("library", ["flask", "flask with deduct_when", "slowapi"])
+@pytest.mark.parametrize(("limit", "cost"), [("0/day", 1), ("2/day", 5)])
+def test_denial_before_the_first_grant_waits_for_the_end_of_a_window(
+    recorder: Recorder, aligned: bool, strategy: str, library: str, limit: str, cost: int
+) -> None:
+    options = {**settings(recorder, aligned), "strategy": strategy}
+    response: Any
+    if library == "slowapi":
+        api = fastapi.FastAPI(exception_handlers={RateLimitExceeded: slowapi._rate_limit_exceeded_handler})
+        api.state.limiter = slowapi.Limiter(lambda: "k", **options)
+
+        @api.get("/")
+        @api.state.limiter.limit(limit, cost=cost)
+        def index(request: fastapi.Request) -> None:
+            pytest.fail("the request was served")
+
+        response = TestClient(api).get("/")
+    else:
+        app = flask.Flask(__name__)
+        limiter = flask_limiter.Limiter(lambda: "k", app=app, **options)
+        app.get("/")(limiter.limit(limit, cost=cost, deduct_when=None if library == "flask" else bool)(lambda: ""))
+        response = app.test_client().get("/")
+    # The fake's clock shows 08:00.
+    follows_clock = strategy == "sliding-window-counter" or (aligned and strategy == "fixed-window")
+    wait = 16 * 3600 if follows_clock else 86_400
+    assert (response.status_code, int(response.headers["Retry-After"])) == (429, pytest.approx(wait, abs=30))

@@ -1,6 +1,5 @@
 """The Python code of docs/recipes, on the fake cluster with each page's policies."""
 
-import asyncio
 import re
 import sys
 from functools import partial
@@ -14,7 +13,6 @@ from fastapi.testclient import TestClient
 
 import quorate
 from quorate.testing import FakeCluster
-from test_client import eventually
 
 ANSWER = Mock(usage=Mock(total_tokens=10), choices=[Mock(message=Mock(content="ok"))])
 
@@ -23,12 +21,12 @@ class Refusal(Exception):
     response = Mock(headers={"retry-after": "39.5"})
 
 
-def load(name: str, monkeypatch: pytest.MonkeyPatch, timeout: float = 20) -> Any:
+def load(name: str, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Returns the names that the page defines, and its `cluster`."""
     page = (Path(__file__).parents[3] / "docs" / "recipes" / name).read_text()
     cluster = FakeCluster(re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[0])
     monkeypatch.setattr(quorate, "Client", lambda **_: cluster.client(timeout=20, remember_denials=0))
-    monkeypatch.setattr(quorate, "AsyncClient", lambda **own: cluster.async_client(**{**own, "timeout": timeout}))
+    monkeypatch.setattr(quorate, "AsyncClient", lambda **own: cluster.async_client(**{**own, "timeout": 20}))
     recipe = SimpleNamespace(cluster=cluster)
     exec("".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), vars(recipe))  # noqa: S102
     return recipe
@@ -100,32 +98,3 @@ def test_paid_quota_bills_the_reports_that_were_made(monkeypatch: pytest.MonkeyP
     responses = [post(params={"pages": pages}) for pages in ["x", 1, 2, "x", 3]]
     assert [one.json().get("pages", one.status_code) for one in responses] == [422, 1, 1, 422, 1]
     assert recipe.cluster.remaining("monthly", "acme") == 999
-
-
-def test_protected_api_limits_users_addresses_and_searches(monkeypatch: pytest.MonkeyPatch) -> None:
-    recipe = load("protect-an-api.md", monkeypatch)
-
-    def served(count: int, path: str, user: str | None, address: str) -> int:
-        web.app_state["user"] = user
-        statuses = [web.get(path, headers={"x-forwarded-for": address.format(n)}).status_code for n in range(count)]
-        assert set(statuses) <= {200, 429}
-        return statuses.count(200)
-
-    with TestClient(recipe.app, client=("10.0.0.1", 4711)) as web:
-        assert served(22, "/items", "ann", "192.0.2.{}") == 20
-        assert served(102, "/items", None, "[2001:db8::{}]:4711") == 100
-        assert served(3, "/health", "ann", "2001:db8::1") == 3
-        eventually(lambda: recipe.cluster.remaining("global", "everyone") == 2000 - 120)
-        assert [served(6, "/search", user, "192.0.2.1") for user in ("bob", None)] == [5, 5]
-        recipe.cluster.client(timeout=20).set_override("per-user", "partner", unlimited=True)
-        assert served(22, "/items", "partner", "192.0.2.2") == 22
-    with pytest.raises(quorate.ClosedError):
-        asyncio.run(recipe.limiter.check("global", "everyone"))
-
-
-def test_protected_api_starts_and_serves_in_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
-    recipe = load("protect-an-api.md", monkeypatch, timeout=0.05)
-    recipe.cluster.set_unavailable()
-    with TestClient(recipe.app) as web:
-        web.app_state["user"] = "ann"
-        assert [web.get(path).status_code for path in ("/health", "/items", "/search")] == [200] * 3

@@ -6,8 +6,8 @@
 
 A denial is a `Decision` that is not `allowed`. An `Error` means that there is no decision. Times are in seconds.
 
-The integrations are in `quorate.asgi`, `quorate.wsgi`, `quorate.fastapi`, `quorate.drf` and `quorate.limits`, and the
-fake cluster is in `quorate.testing`.
+The integrations are in `quorate.asgi`, `quorate.wsgi`, `quorate.fastapi`, `quorate.flask`, `quorate.django`,
+`quorate.drf` and `quorate.limits`, and the fake cluster is in `quorate.testing`.
 """
 
 from ._changes import PlanChangeResult, PlanWarning
@@ -51,6 +51,7 @@ from ._native import (
     Unblocked,
     Usage,
 )
+from ._outcomes import Outcome
 from ._retry_after import parse_retry_after
 from ._types import Fallback, Limit, NextPlan, PlanState, Settled
 
@@ -83,6 +84,7 @@ __all__ = [
     "NeedsForceError",
     "NextPlan",
     "NotFoundError",
+    "Outcome",
     "Override",
     "Permit",
     "Plan",

@@ -4,6 +4,7 @@ A hit is a check with the real limit, so the leader can grant it from escrow, an
 passes the limit only as part of the key. The key alone selects the policy, so that hits, reads and resets agree.
 """
 
+import time
 from typing import NamedTuple, TypeVar
 
 from ._counters import Counters
@@ -22,6 +23,13 @@ class _Window(NamedTuple):
     policy: str
     limit: int
     seconds: int
+
+    def count(self, decision: Decision) -> Count:
+        count = Count.decided(decision, self.limit)
+        if decision.reset_after:
+            return count
+        # The cluster keeps no window for a key without a grant, but the clock has one.
+        return count._replace(reset_at=time.time() + self.seconds - decision.decided_at % self.seconds)
 
 
 def _explained(call: Call[T]) -> Steps[T]:
@@ -51,7 +59,7 @@ class AlignedCounters(Counters):
         if amount >= 0:
             spec = LimitSpec(window.policy, name, amount, window.limit)
             decision: Decision = yield from _explained(connection.check((spec,), on_unavailable="fail_closed"))
-            count = Count.decided(decision, window.limit)
+            count = window.count(decision)
             if decision.allowed:
                 return count.used, count
             if not (is_deduction and decision.remaining):
@@ -68,7 +76,7 @@ class AlignedCounters(Counters):
             return (yield from super().count(key))
         spec = LimitSpec(window.policy, self._key(key), 0, window.limit)
         decision = yield from _explained(self.client._connection.peek(spec, None, "fail_closed"))
-        return Count.decided(decision, window.limit)
+        return window.count(decision)
 
     def clear(self, key: str) -> Steps[None]:
         if window := self._window(key):

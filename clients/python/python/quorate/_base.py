@@ -1,14 +1,17 @@
 """The settings and the connection that both clients have."""
 
 import atexit
+import inspect
 import os
 import weakref
 from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
+from ._errors import InvalidError
 from ._native import Connection, FakeCluster, close_all
+from ._outcomes import Hook, Observer
 from ._run import wait
-from ._types import Fallback, Seconds
+from ._types import Fallback, Seconds, listed
 
 File: TypeAlias = str | os.PathLike[str]
 
@@ -27,6 +30,8 @@ class BaseClient:
         timeout: Seconds = 0.05,
         connect_timeout: Seconds = 5,
         on_unavailable: Mapping[str, Fallback] | None = None,
+        fail_open_until_connected: Iterable[str] = (),
+        on_decision: Hook | None = None,
         lost_policies_as_outage: bool = False,
         remember_denials: Seconds = 1,
         tls_ca: File | None = None,
@@ -45,6 +50,10 @@ class BaseClient:
             timeout: How long a check waits for its decision before `on_unavailable` applies.
             connect_timeout: How much longer the first calls of a process wait for the first connection.
             on_unavailable: The outcome in an outage, by policy. It replaces the policies' own settings.
+            fail_open_until_connected: The policies that fail open while this process has never read the policies, as
+                when it starts in an outage. Afterwards their own settings apply.
+            on_decision: A function that gets the `Outcome` of each check, reservation and permit, also in middleware.
+                It runs on the caller's thread or event loop, so it must not block. Its exceptions are only logged.
             lost_policies_as_outage: Whether a policy that a replaced cluster had, or any policy while the cluster has
                 none, counts as an outage, so that `on_unavailable` applies. Other unknown policies stay errors.
             remember_denials: The longest time for which a denial is repeated from memory.
@@ -61,12 +70,15 @@ class BaseClient:
             tls_ca = tls_ca or _variable("TLS_CA")
             if (tls_cert, tls_key, token, token_file) == (None, None, None, None):
                 tls_cert, tls_key, token, token_file = map(_variable, ["TLS_CERT", "TLS_KEY", "TOKEN", "TOKEN_FILE"])
+        self._observer = Observer()
         self._connection = Connection(
             {
                 "endpoints": [endpoints] if isinstance(endpoints, str) else list(endpoints or ()),
                 "timeout": timeout,
                 "connect_timeout": connect_timeout,
                 "on_unavailable": dict(on_unavailable or {}),
+                "fail_open_until_connected": listed(fail_open_until_connected),
+                "observer": self._observer,
                 "lost_policies_as_outage": bool(lost_policies_as_outage),
                 "remember_denials": remember_denials,
                 "tls_ca": tls_ca,
@@ -79,7 +91,20 @@ class BaseClient:
             }
         )
         self._timeout = timeout
+        self.on_decision = on_decision
         _clients.add(self)
+
+    @property
+    def on_decision(self) -> Hook | None:
+        """The function that gets the `Outcome` of each check, reservation and permit. It can be replaced."""
+        return self._observer.hook
+
+    @on_decision.setter
+    def on_decision(self, hook: Hook | None) -> None:
+        if hook is not None and (not callable(hook) or inspect.iscoroutinefunction(hook)):
+            raise InvalidError(f"on_decision must be a function that is not async, or None, not {hook!r}")
+        self._observer.hook = hook
+        self._connection.set_has_hook(hook is not None)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}>"

@@ -183,6 +183,10 @@ class Counters:
             return False
         return True
 
+    def left_of_period(self, expiry: int) -> float:
+        """Returns the seconds until the current period ends, by the cluster's clock as last seen."""
+        return expiry - (time.time() + self._offset) % expiry
+
     def _previous(self, key: str, expiry: int) -> Steps[tuple[int, int, float]]:
         """Returns the current period, the previous one's count, and the seconds that are left of the current one."""
         for _ in range(_ATTEMPTS):

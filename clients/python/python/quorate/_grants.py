@@ -1,11 +1,11 @@
 """Reservations and permits."""
 
-import logging
 from collections.abc import Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from . import _native
 from ._errors import Error, RateLimited
+from ._log import logger
 from ._native import Call, Decision
 from ._run import Steps, awaitable, blocking, describe, finish, finish_steps, wait, wait_for_steps
 from ._types import Amounts, Seconds, Settled
@@ -121,7 +121,7 @@ class _Permit(_Grant[_native.Permit]):
         try:
             yield self._native.release_or_detach()
         except Error as error:
-            logging.getLogger("quorate").warning("a permit may be held until its ttl ends: %s", error)
+            logger.warning("a permit may be held until its ttl ends: %s", error)
 
 
 class Permit(_Permit, _WithBlock[_native.Permit]):

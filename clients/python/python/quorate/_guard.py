@@ -4,33 +4,37 @@ import inspect
 import math
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, cast
 from uuid import UUID
 
-from ._addresses import NO_ADDRESS, Addresses
+from ._addresses import NO_ADDRESS, Origin, address_key
 from ._base import BaseClient
-from ._errors import CostAboveMaxError, Error, InvalidError
+from ._errors import CostAboveMaxError, Error, InvalidError, UnavailableError
 from ._keys import REQUEST_ID_BYTES, bounded
-from ._log import Warnings
+from ._late_keys import Context, LateKeys
+from ._log import SETUP_INTERVAL_SECONDS, Warnings
 from ._native import Decision, Permit, Responder
 from ._run import Steps
-from ._types import Key, Limit, Seconds, spec_of
+from ._types import Key, Limit, Seconds, listed, spec_of
+from ._unchecked import MARK, cors_headers, is_preflight, is_replaceable
 
 Request = TypeVar("Request")
 T = TypeVar("T")
 # A function of the request, which may be asynchronous if the framework is.
 Callback: TypeAlias = Callable[[Request], T | Awaitable[T]]
 Headers: TypeAlias = list[tuple[str, str]]
-# The address of a request's peer, and its X-Forwarded-For headers.
-Origin: TypeAlias = tuple[str, list[str]]
 # A further limit of a request. A policy's name takes the key and the cost of the first limit.
 Also: TypeAlias = str | Limit | Callable[[Request], Limit | None]
 AsyncAlso: TypeAlias = str | Limit | Callback[Request, Limit | None]
+# All limits of a request. None stands for a limit that does not apply.
+Limits: TypeAlias = Iterable[Limit | None]
 
 # The name under which the ASGI scope or the WSGI environment has the decision.
 DECISION = "quorate.decision"
 # The code with which a WebSocket is closed if its handshake cannot get a response.
 TRY_AGAIN_LATER = 1013
+_FRAMEWORKS = ("django", "fastapi", "flask", "rest_framework", "starlette")
 
 
 def _is_rate_limit(header: tuple[str, str]) -> bool:
@@ -74,20 +78,6 @@ def can_respond(scope: Mapping[str, Any]) -> bool:
     return scope["type"] == "http" or "websocket.http.response" in (scope.get("extensions") or {})
 
 
-def asgi_origin(scope: Mapping[str, Any]) -> Origin:
-    forwarded = [value.decode("latin-1") for name, value in scope["headers"] if name == b"x-forwarded-for"]
-    return (scope.get("client") or [""])[0], forwarded
-
-
-def wsgi_origin(environ: Mapping[str, Any]) -> Origin:
-    forwarded = environ.get("HTTP_X_FORWARDED_FOR")
-    return environ.get("REMOTE_ADDR") or "", [] if forwarded is None else [forwarded]
-
-
-def _listed(names: Iterable[str]) -> list[str]:
-    return [names] if isinstance(names, str) else list(names)
-
-
 def _bounded(key: Key) -> Key:
     return bounded(key) if isinstance(key, str) else key
 
@@ -97,10 +87,13 @@ def _is_duration(value: object) -> bool:
     return isinstance(seconds, int | float) and 0 <= seconds < math.inf
 
 
-def address_key(trusted_proxies: Sequence[str], origin: Callable[[Request], Origin]) -> Callable[[Request], str | None]:
-    """Returns the default key function."""
-    addresses = Addresses(_listed(trusted_proxies))
-    return lambda request: addresses.key(*origin(request))
+def _own_name(handler: object) -> str | None:
+    """Returns the name of a route's handler, unless it is the framework's, as for static files or an API's manual."""
+    handler = getattr(handler, "view_class", handler)
+    module = str(getattr(handler, "__module__", None))
+    if handler is None or module.partition(".")[0] in _FRAMEWORKS:
+        return None
+    return f"{module}.{getattr(handler, '__qualname__', type(handler).__qualname__)}"
 
 
 def _call(function: Callback[Request, T], request: Request) -> Steps[T]:
@@ -108,49 +101,88 @@ def _call(function: Callback[Request, T], request: Request) -> Steps[T]:
     return cast("T", (yield result) if inspect.isawaitable(result) else result)
 
 
+def _call_each(rules: Sequence[Callback[Request, Limit | None]], request: Request) -> Steps[list[Limit]]:
+    limits = []
+    for rule in rules:
+        if isinstance(one := (yield from _call(rule, request)), Limit):
+            limits.append(one)
+    return limits
+
+
 class Guard(Generic[Request]):
+    """Decides requests. `quorate.asgi.RateLimitMiddleware` documents the options."""
+
     def __init__(
         self,
         client: BaseClient,
+        origin: Callable[[Request], Origin],
         policy: str | Callback[Request, str | None],
+        *,
+        limits: Callback[Request, Limits] | None,
+        skip: Callback[Request, bool] | None,
         key: Callback[Request, Key | None] | None,
         cost: int | Callback[Request, int],
-        trusted_proxies: Sequence[str],
-        headers: Sequence[str],
-        origin: Callable[[Request], Origin],
-        *,
         also: Sequence[AsyncAlso[Request]],
         request_id: Callback[Request, Key | None] | None,
         refund_on: Container[int],
         timeout: Seconds | None,
-        skip: Callback[Request, bool] | None = None,
+        trusted_proxies: Sequence[str],
+        headers: Sequence[str],
         falls_back_to_address: bool = False,
+        has_user_in_context: bool = True,
     ) -> None:
         self._also: list[AsyncAlso[Request]] = [also] if isinstance(also, str | Limit) or callable(also) else list(also)
         if not all(isinstance(one, str | Limit) or callable(one) for one in self._also):
             raise InvalidError(f"also must list names of policies, Limits, or functions of the request, not {also!r}")
-        for name, function in [("request_id", request_id), ("skip", skip)]:
+        for name, function in [("limits", limits), ("request_id", request_id), ("skip", skip)]:
             if function is not None and not callable(function):
                 raise InvalidError(f"{name} must be a function of the request, not {function!r}")
+        if limits is None and policy == "":
+            raise InvalidError("pass the name of a policy, or a function as `limits`")
+        if limits is not None and (policy != "" or key is not None or cost != 1 or self._also or trusted_proxies):
+            raise InvalidError(
+                "`limits` returns whole limits, so leave out policy, key, cost, also and trusted_proxies; "
+                "`client_address(trusted_proxies)` returns a function for the address"
+            )
         if isinstance(refund_on, str) or not isinstance(refund_on, Container):
             raise InvalidError(f"refund_on must hold statuses, as in [422, 500], not {refund_on!r}")
         if timeout is not None and not _is_duration(timeout):
             raise InvalidError(f"timeout must be a number of seconds or a timedelta, at least 0, not {timeout!r}")
         self._timeout = timeout
-        self._request_id, self._refund_on, self._skip = request_id, refund_on, skip
+        self._request_id, self.refund_on, self._skip, self._all = request_id, refund_on, skip, limits
         self._client, self._policy, self._cost = client, policy, cost
         self._address = address_key(trusted_proxies, origin)
         self._key, self._falls_back_to_address = key, falls_back_to_address
-        self._responder = Responder(client._connection, _listed(headers))
+        self._responder = Responder(client._connection, listed(headers))
         self._warn = Warnings().warn
+        self._warn_of_setup = Warnings(SETUP_INTERVAL_SECONDS).warn
+        # A second call of a function in `also` needs a reason, because its author expects one call for each request.
+        self._late_keys = LateKeys(needs_change=limits is None and has_user_in_context)
 
     def _missing_key(self, policy: str, advice: str) -> Rejected:
         self._warn("a request has no key for the policy %s, so it gets 400: %s", policy, advice)
         return Rejected(*self._responder.missing_key(policy))
 
-    def _limits(self, request: Request) -> Steps[list[Limit] | Rejected | None]:
+    def _all_limits(self, function: Callback[Request, Limits], request: Request) -> Steps[list[Limit]]:
+        result = yield from _call(function, request)
+        limits = list(result) if isinstance(result, Iterable) and not isinstance(result, Limit) else [result]
+        if not all(isinstance(one, Limit | None) for one in limits):
+            kinds = ", ".join(type(one).__name__ for one in limits[:3])
+            raise InvalidError(f"the function `limits` must return a list of Limits, but has returned {kinds}")
+        return [one for one in limits if isinstance(one, Limit)]
+
+    def _limits(self, request: Request, context: Context) -> Steps[list[Limit] | Rejected | None]:
         if self._skip is not None and (yield from _call(self._skip, request)):
             return None
+        if self._all is not None:
+            limits = yield from self._all_limits(self._all, request)
+            for limit in limits:
+                if limit.key in (None, ""):
+                    advice = f"its Limit in `limits` has none; leave such a limit out, or else {NO_ADDRESS}"
+                    return self._missing_key(limit.policy, advice)
+            if self._late_keys.takes_sample():
+                self._late_keys.watch(context, limits, partial(self._all_limits, self._all, request))
+            return [one._replace(key=_bounded(one.key)) for one in limits] or None
         policy = (yield from _call(self._policy, request)) if callable(self._policy) else self._policy
         if policy is None:
             return None
@@ -163,6 +195,7 @@ class Guard(Generic[Request]):
         cost = (yield from _call(self._cost, request)) if callable(self._cost) else self._cost
         first = Limit(policy, _bounded(key), cost)
         limits = [first]
+        unused = []
         for rule in self._also:
             one = (yield from _call(rule, request)) if callable(rule) else rule
             if isinstance(one, str):
@@ -171,45 +204,78 @@ class Guard(Generic[Request]):
                 if one.key in (None, ""):
                     return self._missing_key(one.policy, "its Limit in `also` has none")
                 limits.append(one._replace(key=_bounded(one.key)))
+            elif callable(rule):
+                unused.append(rule)
+        if unused and self._late_keys.takes_sample():
+            self._late_keys.watch(context, limits, partial(_call_each, unused, request))
         return limits
 
-    def _id(self, request: Request) -> Steps[str | None]:
-        value = (yield from _call(self._request_id, request)) if self._request_id else None
+    def _id(self, function: Callback[Request, Key | None], request: Request) -> Steps[str | None]:
+        value = yield from _call(function, request)
         if value is None or value == "":
             return None
         if isinstance(value, bool) or not isinstance(value, str | int | UUID):
             raise InvalidError(f"the function `request_id` must return a str, an int, a UUID or None, not {value!r}")
         return bounded(str(value).encode(errors="backslashreplace").decode(), REQUEST_ID_BYTES)
 
-    def admit(self, request: Request) -> Steps[Admitted | Rejected | None]:
+    def admit(self, request: Request, context: Context) -> Steps[Admitted | Rejected | None]:
         """Checks the request's limits, and serves a leaky bucket's delay. Returns None if the request is exempt."""
-        limits = yield from self._limits(request)
+        limits = yield from self._limits(request, context)
+        # If a function has raised, as authentication may, the request is still unchecked.
+        if MARK in context:
+            context[MARK].is_seen = True
         if not isinstance(limits, list):
             return limits
-        policies = [one.policy for one in limits]
-        policy = " and ".join(policies)
         try:
-            request_id = yield from self._id(request)
+            request_id = (yield from self._id(self._request_id, request)) if self._request_id else None
             specs = [spec_of(one) for one in limits]
             decision, permit = yield self._client._connection.admit(specs, request_id, self._timeout)
         except Error as error:
             if error._failure is None:
                 raise
-            if not isinstance(error, CostAboveMaxError):
-                self._warn("cannot check the policy %s: %s", policy, error)
+            policies = [one.policy for one in limits]
+            if isinstance(error, UnavailableError):
+                self._warn("cannot check the policy %s: %s; it has no fallback", " and ".join(policies), error)
+            elif not isinstance(error, CostAboveMaxError):
+                self._warn("cannot check the policy %s: %s", " and ".join(policies), error)
             return Rejected(*self._responder.failed(policies, error._failure))
-        if decision.degraded and decision.cause:
-            self._warn("the policy %s is decided by its fallback: %s", policy, decision.cause)
         if not decision.allowed:
             return Rejected(*self._responder.denied(decision))
         return Admitted(decision, permit, self._responder)
+
+    def check_response(
+        self, request: Request, context: Context, status: int, headers: Headers, handler: object = None
+    ) -> Steps[Headers | Rejected]:
+        """Checks a request that no limiter has seen, as its response starts. `handler` is the route's, if known.
+
+        Returns the headers to send in place of `headers`, or a whole other response.
+        """
+        is_served = 200 <= status < 300
+        if is_served and is_preflight(context):
+            return headers
+        verdict = yield from self.admit(request, context)
+        if verdict is None:
+            return headers
+        if is_served and (name := _own_name(handler)):
+            self._warn_of_setup(
+                "a request for %s was served without a check before its handler; give the route a limiter, or "
+                "exempt it with `skip`",
+                name,
+            )
+        if isinstance(verdict, Admitted):
+            verdict.permit.discard()
+            yield from self.conclude(verdict, status)
+            return verdict.all_headers(status, headers)
+        if is_replaceable(context, status):
+            return verdict._replace(headers=verdict.headers + cors_headers(headers))
+        return headers
 
     def conclude(self, admitted: Admitted, status: int) -> Steps[None]:
         """Refunds the request if its status is not billed. Run it before responding, so that a retry is charged anew.
 
         The charge of a request ID stays if another request with that ID was served, or is still running.
         """
-        if status not in self._refund_on:
+        if status not in self.refund_on:
             return
         try:
             yield self._client._connection.refund(admitted.decision, None)

@@ -34,6 +34,8 @@ class Caller(NamedTuple):
     is_deduction: bool = False
     # The `id` of the request that makes a hit. Several of its limits can have the same key.
     request: int | None = None
+    # Whether the headers are those of a denial.
+    is_denial: bool = False
 
 
 @functools.lru_cache(maxsize=256)
@@ -55,11 +57,14 @@ def find_caller() -> Caller:
             is_deduction = name == "__check_conditional_deductions"
             return Caller(variables.get("args"), False, is_deduction, None if request is None else id(request))
         case "window":
-            return Caller(getattr(frame.f_locals.get("self"), "request_args", None), reads_headers=True)
+            limit = frame.f_locals.get("self")
+            is_denial = getattr(limit, "breached", False)
+            return Caller(getattr(limit, "request_args", None), reads_headers=True, is_denial=is_denial)
         case "_inject_headers" | "_inject_asgi_headers":
             match frame.f_locals.get("current_limit"):
                 case (_, identifiers):
-                    return Caller(identifiers, reads_headers=True)
+                    is_denial = getattr(frame.f_locals.get("response"), "status_code", None) == 429
+                    return Caller(identifiers, reads_headers=True, is_denial=is_denial)
     return Caller()
 
 

@@ -1,6 +1,6 @@
 """The types of arguments, and of the results that are not native."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
@@ -78,6 +78,11 @@ class Limit(_LimitTuple):
 
     def __repr__(self) -> str:
         return super().__repr__()[:-1] + "".join(f", {name}={value!r}" for name, value in vars(self).items()) + ")"
+
+
+def listed(names: Iterable[str]) -> list[str]:
+    """Reads one name or several."""
+    return [names] if isinstance(names, str) else list(names)
 
 
 def spec_of(one: Limit) -> LimitSpec:

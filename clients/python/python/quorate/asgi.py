@@ -3,21 +3,24 @@
 from collections.abc import Awaitable, Callable, Container, Mapping, MutableMapping, Sequence
 from typing import Any, TypeAlias
 
+from ._addresses import address_key, asgi_origin
 from ._clients import AsyncClient, Client
 from ._guard import (
     DECISION,
     TRY_AGAIN_LATER,
+    Admitted,
     AsyncAlso,
     Callback,
     Guard,
     Headers,
+    Limits,
     Rejected,
-    address_key,
-    asgi_origin,
     can_respond,
 )
+from ._late_keys import REVIEWS, review
 from ._run import finish_steps
 from ._types import Key, Seconds
+from ._unchecked import MARK, Mark
 
 __all__ = ["RateLimitMiddleware", "client_address"]
 
@@ -25,6 +28,15 @@ Scope: TypeAlias = MutableMapping[str, Any]
 Message: TypeAlias = MutableMapping[str, Any]
 Receive: TypeAlias = Callable[[], Awaitable[Message]]
 Send: TypeAlias = Callable[[Message], Awaitable[None]]
+
+# The status that each message stands for, if it ends a WebSocket's handshake.
+_HANDSHAKE_STATUSES = {"websocket.accept": 101, "websocket.close": 403}
+# A stream that a rejection has replaced is interrupted after this many messages, because it may never end.
+_MAX_DROPPED_MESSAGES = 16
+
+
+def _decoded(message: Message) -> Headers:
+    return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message.get("headers") or ()]
 
 
 def _encoded(headers: Headers) -> list[tuple[bytes, bytes]]:
@@ -58,6 +70,11 @@ class RateLimitMiddleware:
         app: The application.
         client: The client.
         policy: The policy's name, or a function of the scope that returns it. None exempts a request.
+        limits: In place of `policy`, `key`, `cost` and `also`, a function of the scope that returns a list of `Limit`s.
+            They are charged together or not at all. An item may be None, and an empty list exempts the request.
+        if_unchecked: Whether to let the request pass, and to check it when its response starts, but only if no limiter
+            further in has seen it, as when authentication has refused it. A denial then replaces a status from 300 to
+            499, or the success of a GET or HEAD. A CORS preflight that succeeds is not charged.
         skip: A function of the scope that returns whether to pass the request without a check, as for a health probe.
             No other function runs for such a request, and it gets no decision.
         key: A function of the scope that returns the key. None gets 400. The default is the client's IP address.
@@ -78,8 +95,10 @@ class RateLimitMiddleware:
         self,
         app: Callable[[Scope, Receive, Send], Awaitable[None]],
         client: AsyncClient | Client,
-        policy: str | Callback[Scope, str | None],
+        policy: str | Callback[Scope, str | None] = "",
         *,
+        limits: Callback[Scope, Limits] | None = None,
+        if_unchecked: bool = False,
         skip: Callback[Scope, bool] | None = None,
         key: Callback[Scope, Key | None] | None = None,
         cost: int | Callback[Scope, int] = 1,
@@ -90,40 +109,48 @@ class RateLimitMiddleware:
         trusted_proxies: Sequence[str] = (),
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
-        self._app = app
+        self._app, self._if_unchecked = app, if_unchecked
         self._guard: Guard[Scope] = Guard(
             client,
-            policy,
-            key,
-            cost,
-            trusted_proxies,
-            headers,
             asgi_origin,
+            policy,
+            limits=limits,
+            skip=skip,
+            key=key,
+            cost=cost,
             also=also,
             request_id=request_id,
             refund_on=refund_on,
             timeout=timeout,
-            skip=skip,
+            trusted_proxies=trusted_proxies,
+            headers=headers,
         )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        is_request = scope["type"] in ("http", "websocket")
-        verdict = await finish_steps(self._guard.admit(scope)) if is_request else None
-        if verdict is None:
+        if scope["type"] not in ("http", "websocket"):
             return await self._app(scope, receive, send)
-        if isinstance(verdict, Rejected):
+        if self._if_unchecked:
+            return await self._check_afterwards(scope, receive, send)
+        verdict = await finish_steps(self._guard.admit(scope, scope))
+        if verdict is None:
+            await self._app(scope, receive, send)
+        elif isinstance(verdict, Rejected):
             return await _reject(scope, send, verdict)
+        else:
+            await self._serve(scope, receive, send, verdict)
+        if REVIEWS in scope:
+            await finish_steps(review(scope))
 
+    async def _serve(self, scope: Scope, receive: Receive, send: Send, verdict: Admitted) -> None:
         has_responded = False
 
         async def send_with_headers(message: Message) -> None:
             nonlocal has_responded
             has_responded = True
-            if message["type"].endswith("http.response.start"):
+            if message["type"].endswith("http.response.start") and message["status"] in self._guard.refund_on:
                 await finish_steps(self._guard.conclude(verdict, message["status"]))
             if message["type"] == "http.response.start":
-                own = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message.get("headers", ())]
-                message = {**message, "headers": _encoded(verdict.all_headers(message["status"], own))}
+                message = {**message, "headers": _encoded(verdict.all_headers(message["status"], _decoded(message)))}
             await send(message)
 
         scope[DECISION] = verdict.decision
@@ -135,3 +162,39 @@ class RateLimitMiddleware:
             raise
         finally:
             verdict.permit.discard()
+
+    async def _check_afterwards(self, scope: Scope, receive: Receive, send: Send) -> None:
+        mark = scope.setdefault(MARK, Mark())
+        has_responded = is_replaced = False
+        dropped = 0
+
+        async def send_checked(message: Message) -> None:
+            nonlocal has_responded, is_replaced, dropped
+            if is_replaced:
+                dropped += 1
+                if dropped > _MAX_DROPPED_MESSAGES:
+                    raise ConnectionAbortedError("a rate limit has replaced this response")
+                return
+            status = None if has_responded else message.get("status") or _HANDSHAKE_STATUSES.get(message["type"])
+            if status is None or mark.is_seen:
+                return await send(message)
+            has_responded = True
+            check = self._guard.check_response(scope, scope, status, _decoded(message), scope.get("endpoint"))
+            result = await finish_steps(check)
+            if isinstance(result, Rejected):
+                is_replaced = True
+                return await _reject(scope, send, result)
+            await send({**message, "headers": _encoded(result)} if "status" in message else message)
+
+        async def charge_if_silent() -> None:
+            if not (has_responded or mark.is_seen):
+                await finish_steps(self._guard.check_response(scope, scope, 500, []))
+
+        try:
+            await self._app(scope, receive, send_checked)
+        except Exception:
+            await charge_if_silent()
+            if dropped <= _MAX_DROPPED_MESSAGES:
+                raise
+        else:
+            await charge_if_silent()

@@ -6,15 +6,16 @@ import json
 from collections.abc import Callable, Container, Sequence
 from typing import TYPE_CHECKING, Any
 
-from django.http import HttpResponse
 from django.http.response import HttpResponseBase
 from rest_framework.exceptions import APIException, Throttled
 from rest_framework.throttling import BaseThrottle
 
 from ._clients import Client
-from ._guard import DECISION, Admitted, Also, Guard, Origin, Rejected, combined, wsgi_origin
+from ._django import context_of, django_origin, response_of
+from ._guard import DECISION, Admitted, Also, Guard, Limits, Rejected, combined
 from ._run import wait_for_steps
 from ._types import Key, Seconds
+from ._unchecked import is_preflight
 
 # The views read DEFAULT_THROTTLE_CLASSES when they are imported, which imports this module.
 if TYPE_CHECKING:
@@ -22,10 +23,6 @@ if TYPE_CHECKING:
     from rest_framework.views import APIView
 
 __all__ = ["throttle"]
-
-
-def _origin(request: "Request") -> Origin:
-    return wsgi_origin(request.META)
 
 
 def _formats_errors(view: "APIView") -> bool:
@@ -41,10 +38,6 @@ class _Failure(APIException):
     def __init__(self, rejected: Rejected) -> None:
         super().__init__(json.loads(rejected.body)["detail"], "rate_limit_failed")
         self.status_code = rejected.status
-
-
-def _response(rejected: Rejected) -> HttpResponse:
-    return HttpResponse(rejected.body, status=rejected.status, headers=dict(rejected.headers))
 
 
 def _with_missing_headers(response: HttpResponseBase, rejected: Rejected) -> HttpResponseBase:
@@ -71,7 +64,7 @@ def _amend_response(view: "APIView", guard: "Guard[Request]", verdict: Admitted 
             with contextlib.suppress(Throttled, _Failure):
                 # Earlier throttles append to these headers when the response is finalized.
                 return _with_missing_headers(handle(error), verdict)
-        return _response(verdict)
+        return response_of(verdict)
 
     def finalize_with_verdict(*arguments: Any, **options: Any) -> HttpResponseBase:
         response: HttpResponseBase = finalize(*arguments, **options)
@@ -93,8 +86,9 @@ def _amend_response(view: "APIView", guard: "Guard[Request]", verdict: Admitted 
 
 def throttle(
     client: Client,
-    policy: "str | Callable[[Request], str | None]",
+    policy: "str | Callable[[Request], str | None]" = "",
     *,
+    limits: "Callable[[Request], Limits] | None" = None,
     skip: "Callable[[Request], bool] | None" = None,
     key: "Callable[[Request], Key | None] | None" = None,
     cost: "int | Callable[[Request], int]" = 1,
@@ -113,31 +107,37 @@ def throttle(
     The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of DRF's `Request`. If `key` returns
     None, as for an anonymous user, the client's address is the key; with `require_key`, the request gets 400.
     The view finds the decision in `request.META["quorate.decision"]`. A concurrency limit is held until it returns.
+    With `limits`, CORS preflights are not charged.
     """
     guard: Guard[Request] = Guard(
         client,
+        django_origin,
         policy,
-        key,
-        cost,
-        trusted_proxies,
-        headers,
-        _origin,
+        limits=limits,
+        skip=skip,
+        key=key,
+        cost=cost,
         also=also,
         request_id=request_id,
         refund_on=refund_on,
         timeout=timeout,
-        skip=skip,
+        trusted_proxies=trusted_proxies,
+        headers=headers,
         falls_back_to_address=not require_key,
     )
 
     class QuorateThrottle(BaseThrottle):
         _wait: float | None = None
+        # `quorate.django.middleware` leaves a view to a throttle that has the same function.
+        _quorate_limits = (limits,)
 
         def allow_request(self, request: "Request", view: "APIView") -> bool:
             # DRF asks every throttle, but a rejected request must not be charged by the later ones.
             if getattr(view, "_quorate_rejected", False):
                 return True
-            verdict = wait_for_steps(guard.admit(request))
+            if limits is not None and is_preflight(request.META):
+                return True
+            verdict = wait_for_steps(guard.admit(request, context_of(request)))
             if verdict is not None:
                 _amend_response(view, guard, verdict)
             if isinstance(verdict, Admitted):

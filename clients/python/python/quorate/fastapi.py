@@ -1,21 +1,29 @@
 """A FastAPI dependency that limits single routes or routers."""
 
+import inspect
 import json
-from collections.abc import AsyncIterator, Container, Sequence
-from typing import cast
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
+from typing import Annotated, Any, cast
 
-from fastapi import HTTPException, Request, Response, WebSocketException
+from fastapi import Depends, HTTPException, Request, Response, WebSocketException
+from fastapi.concurrency import run_in_threadpool
 from fastapi.exceptions import RequestValidationError
 from fastapi.requests import HTTPConnection
 from starlette.exceptions import HTTPException as StarletteException
 
+from ._addresses import asgi_origin
 from ._clients import AsyncClient, Client
-from ._guard import TRY_AGAIN_LATER, Admitted, AsyncAlso, Callback, Guard, Rejected, asgi_origin, can_respond, combined
+from ._guard import TRY_AGAIN_LATER, Admitted, AsyncAlso, Callback, Guard, Limits, Rejected, can_respond, combined
+from ._late_keys import REVIEWS, review
 from ._native import Decision
 from ._run import finish_steps
 from ._types import Key, Seconds
+from ._unchecked import is_preflight
 
 __all__ = ["RateLimit"]
+
+# The name under which the scope has the value of the dependency `limits`, until the guard takes it.
+_LIMITS = "quorate.limits"
 
 
 class _Rejection(HTTPException):
@@ -46,6 +54,33 @@ def _status(error: Exception) -> int:
     return error.status_code if isinstance(error, StarletteException) else 500
 
 
+def _signature(limits: Callable[..., object]) -> inspect.Signature:
+    """Returns a signature for `RateLimit.__call__` by which FastAPI solves `limits` and its dependencies first."""
+
+    async def with_limits(request: HTTPConnection, value: Annotated[Any, Depends(limits)]) -> HTTPConnection:
+        request.scope[_LIMITS] = value
+        return request
+
+    def call(request: Annotated[Any, Depends(with_limits, use_cache=False)], response: Response) -> None: ...
+
+    return inspect.signature(call)
+
+
+def _solved(limits: Callable[..., Any]) -> Callback[Request, Limits]:
+    """Returns a function that takes the value of `limits`. A second call repeats `limits` if that needs only the request."""
+    annotations = [str(one.annotation) for one in inspect.signature(limits).parameters.values()]
+    can_repeat = len(annotations) == 1 and annotations[0].rstrip("'>").endswith(("Request", "HTTPConnection"))
+
+    def take(request: Request) -> Any:
+        if _LIMITS in request.scope:
+            return request.scope.pop(_LIMITS)
+        if not can_repeat:
+            return ()
+        return limits(request) if inspect.iscoroutinefunction(limits) else run_in_threadpool(limits, request)
+
+    return take
+
+
 class RateLimit:
     """Checks a limit before the route runs, and answers denials with 429. Its value is the decision, or None if exempt.
 
@@ -54,13 +89,20 @@ class RateLimit:
     The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of the `Request`, or of the
     `WebSocket` in a handshake. FastAPI adds no headers to a `Response` that the route builds itself. A dependency
     does not see the response, so `refund_on` applies only to exceptions, such as that of a failed validation.
+
+    The function `limits` is itself a dependency, so it runs after the authentication that it depends on. With it, CORS
+    preflights are not charged.
+
+        def limits(user: Annotated[User, Depends(get_current_user)]):
+            return [Limit("per-user", user.id), Limit("global", "everyone")]
     """
 
     def __init__(
         self,
         client: AsyncClient | Client,
-        policy: str | Callback[Request, str | None],
+        policy: str | Callback[Request, str | None] = "",
         *,
+        limits: Callable[..., Limits | Awaitable[Limits]] | None = None,
         skip: Callback[Request, bool] | None = None,
         key: Callback[Request, Key | None] | None = None,
         cost: int | Callback[Request, int] = 1,
@@ -73,21 +115,26 @@ class RateLimit:
     ) -> None:
         self._guard: Guard[Request] = Guard(
             client,
-            policy,
-            key,
-            cost,
-            trusted_proxies,
-            headers,
             asgi_origin,
+            policy,
+            limits=_solved(limits) if callable(limits) else limits,
+            skip=skip,
+            key=key,
+            cost=cost,
             also=also,
             request_id=request_id,
             refund_on=refund_on,
             timeout=timeout,
-            skip=skip,
+            trusted_proxies=trusted_proxies,
+            headers=headers,
         )
+        self._skips_preflights = limits is not None
+        if limits is not None:
+            self.__signature__ = _signature(limits)
 
     async def __call__(self, request: HTTPConnection, response: Response) -> AsyncIterator[Decision | None]:
-        verdict = await finish_steps(self._guard.admit(cast("Request", request)))
+        is_exempt = self._skips_preflights and is_preflight(request.scope)
+        verdict = None if is_exempt else await finish_steps(self._guard.admit(cast("Request", request), request.scope))
         if verdict is None:
             yield None
         elif isinstance(verdict, Rejected) and not can_respond(request.scope):
@@ -110,3 +157,5 @@ class RateLimit:
                 raise
             finally:
                 verdict.permit.discard()
+        if REVIEWS in request.scope:
+            await finish_steps(review(request.scope))

@@ -6,6 +6,7 @@ They support all three strategies. The cluster needs the policy `counters`, and 
 The option `aligned` also needs one for each window, such as `counters-1m`.
 """
 
+import time
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from typing import Any, NoReturn, cast
@@ -20,7 +21,7 @@ from ._aligned import AlignedCounters
 from ._base import BaseClient
 from ._clients import Client
 from ._counters import DEFAULT_POLICY, Counters
-from ._counts import Count
+from ._counts import Count, rate_of
 from ._errors import Error
 from ._own_hits import Caller, OwnHits, find_caller
 from ._run import finish_steps, wait_for_steps
@@ -30,6 +31,7 @@ __all__ = ["AsyncQuorateStorage", "QuorateStorage"]
 _SCHEMES = ["quorate", "quorates"]
 # A call waits out the election of a new leader, as it would wait for a failover of Redis.
 _TIMEOUT_SECONDS = 3
+_TRACE_OF_A_UNIT = 1e-9
 
 
 def _boolean(text: str) -> bool:
@@ -159,7 +161,12 @@ class QuorateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         return self._count(find_caller(), key).used
 
     def get_expiry(self, key: str) -> float:
-        return self._count(find_caller(), key).reset_at
+        caller = find_caller()
+        count = self._count(caller, key)
+        # Under `deduct_when`, a denial is no hit, and so starts no window. Its caller must not come back at once.
+        if caller.is_denial and not count.used and count.reset_at <= time.time() and (rate := rate_of(key)):
+            return time.time() + rate.seconds
+        return count.reset_at
 
     def check(self) -> bool:
         return wait_for_steps(self._counters.is_healthy())
@@ -183,7 +190,11 @@ class QuorateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         return wait_for_steps(self._counters.logged(self._counters.take(key, limit, expiry, _whole(amount))))
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        return wait_for_steps(self._counters.periods(key, expiry))
+        previous, previous_left, current, left = wait_for_steps(self._counters.periods(key, expiry))
+        if not (previous or current) and find_caller().is_denial:
+            # `limits` gives a key without a count no wait. This count has one, and is rounded down to 0 units.
+            return 0, 0.0, cast("int", _TRACE_OF_A_UNIT), self._counters.left_of_period(expiry)
+        return previous, previous_left, current, left
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
         wait_for_steps(self._counters.clear_periods(key, expiry))

@@ -1,14 +1,19 @@
 """Middleware for WSGI applications, such as those of Flask and Django."""
 
+import sys
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence, Sized
+from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Any, TypeAlias, cast
 
+from ._addresses import address_key, wsgi_origin
 from ._clients import Client
-from ._guard import DECISION, Also, Guard, Headers, Rejected, address_key, wsgi_origin
+from ._guard import DECISION, Admitted, Also, Guard, Headers, Limits, Rejected
+from ._late_keys import REVIEWS, review
 from ._native import Permit
 from ._run import wait_for_steps
 from ._types import Key, Seconds
+from ._unchecked import MARK, Mark
 
 __all__ = ["RateLimitMiddleware", "client_address"]
 
@@ -38,6 +43,69 @@ class _SizedBody(_Body):
         return len(cast("Sized", self._body))
 
 
+def _reject(environ: Environ, start_response: StartResponse, rejected: Rejected, *exception: object) -> list[bytes]:
+    headers = [*rejected.headers, ("content-length", str(len(rejected.body)))]
+    start_response(f"{rejected.status} {HTTPStatus(rejected.status).phrase}", headers, *exception)
+    return [] if environ.get("REQUEST_METHOD") == "HEAD" else [rejected.body]
+
+
+def _flask_view() -> object:
+    flask = sys.modules.get("flask")
+    if flask is None or not flask.has_request_context() or flask.request.method == "OPTIONS":
+        return None
+    return flask.current_app.view_functions.get(flask.request.endpoint)
+
+
+class _UncheckedResponse:
+    """The response to one request under `if_unchecked`. An application may start it while its body is being read."""
+
+    def __init__(self, guard: Guard[Environ], environ: Environ, start_response: StartResponse) -> None:
+        self._guard, self._environ, self._start_response = guard, environ, start_response
+        self._mark: Mark = environ.setdefault(MARK, Mark())
+        self._has_started = False
+        self._body: Iterable[bytes] = ()
+        self._replacement: list[bytes] | None = None
+
+    def run(self, app: Callable[[Environ, StartResponse], Iterable[bytes]]) -> Iterable[bytes]:
+        with self._charging_failures():
+            self._body = app(self._environ, self._start)
+        return self._body if self._has_started and self._replacement is None else self
+
+    def _check(self, status: int, headers: Headers) -> Headers | Rejected:
+        is_due, self._has_started = not (self._has_started or self._mark.is_seen), True
+        if not is_due:
+            return headers
+        return wait_for_steps(self._guard.check_response(self._environ, self._environ, status, headers, _flask_view()))
+
+    @contextmanager
+    def _charging_failures(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception:
+            self._check(500, [])
+            raise
+
+    def _start(self, status: str, headers: Headers, *exception: object) -> Any:
+        if self._replacement is None:
+            result = self._check(int(status[:3]), headers)
+            if not isinstance(result, Rejected):
+                return self._start_response(status, result, *exception)
+            self._replacement = _reject(self._environ, self._start_response, result, *exception)
+        return lambda _: None
+
+    def __iter__(self) -> Iterator[bytes]:
+        with self._charging_failures():
+            for chunk in self._body if self._replacement is None else ():
+                if self._replacement is not None:
+                    break
+                yield chunk
+        yield from self._replacement or ()
+
+    def close(self) -> None:
+        if hasattr(self._body, "close"):
+            self._body.close()
+
+
 def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Mapping[str, Any]], str | None]:
     """Returns the default key function, for use in your own `key` or `also`.
 
@@ -58,8 +126,10 @@ class RateLimitMiddleware:
         self,
         app: Callable[[Environ, StartResponse], Iterable[bytes]],
         client: Client,
-        policy: str | Callable[[Environ], str | None],
+        policy: str | Callable[[Environ], str | None] = "",
         *,
+        limits: Callable[[Environ], Limits] | None = None,
+        if_unchecked: bool = False,
         skip: Callable[[Environ], bool] | None = None,
         key: Callable[[Environ], Key | None] | None = None,
         cost: int | Callable[[Environ], int] = 1,
@@ -70,31 +140,35 @@ class RateLimitMiddleware:
         trusted_proxies: Sequence[str] = (),
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
-        self._app = app
+        self._app, self._if_unchecked = app, if_unchecked
         self._guard: Guard[Environ] = Guard(
             client,
-            policy,
-            key,
-            cost,
-            trusted_proxies,
-            headers,
             wsgi_origin,
+            policy,
+            limits=limits,
+            skip=skip,
+            key=key,
+            cost=cost,
             also=also,
             request_id=request_id,
             refund_on=refund_on,
             timeout=timeout,
-            skip=skip,
+            trusted_proxies=trusted_proxies,
+            headers=headers,
         )
 
     def __call__(self, environ: Environ, start_response: StartResponse) -> Iterable[bytes]:
-        verdict = wait_for_steps(self._guard.admit(environ))
-        if verdict is None:
-            return self._app(environ, start_response)
+        if self._if_unchecked:
+            return _UncheckedResponse(self._guard, environ, start_response).run(self._app)
+        verdict = wait_for_steps(self._guard.admit(environ, environ))
         if isinstance(verdict, Rejected):
-            headers = [*verdict.headers, ("content-length", str(len(verdict.body)))]
-            start_response(f"{verdict.status} {HTTPStatus(verdict.status).phrase}", headers)
-            return [] if environ.get("REQUEST_METHOD") == "HEAD" else [verdict.body]
+            return _reject(environ, start_response, verdict)
+        body = self._app(environ, start_response) if verdict is None else self._serve(environ, start_response, verdict)
+        if REVIEWS in environ:
+            wait_for_steps(review(environ))
+        return body
 
+    def _serve(self, environ: Environ, start_response: StartResponse, verdict: Admitted) -> Iterable[bytes]:
         def start_with_headers(status: str, own: Headers, *exception: object) -> Any:
             wait_for_steps(self._guard.conclude(verdict, int(status[:3])))
             return start_response(status, verdict.all_headers(int(status[:3]), own), *exception)

@@ -1,0 +1,51 @@
+"""The option `if_unchecked`: a limit for the requests that no limiter further in has seen.
+
+    request ──► outer limiter ──► authentication ──► inner limiter ──► handler
+                     ▲                  │ refuses         │ sets the mark
+                     └── checks, unless the mark is set ◄─┘
+
+So a request makes one check, and one that an inner limit denies costs its address nothing.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+# The name under which the ASGI scope or the WSGI environment has its `Mark`.
+MARK = "quorate.mark"
+
+# The headers that a response keeps if a rejection replaces it. Any other could tell a right token from a wrong one.
+_KEPT_HEADERS = "access-control-"
+_PREFLIGHT_HEADERS = {"origin", "access-control-request-method"}
+_CREDENTIAL_HEADERS = {"authorization", "cookie"}
+
+
+class Mark:
+    """Whether a limiter has seen a request. It is an object, because middleware may pass on a copy of the scope."""
+
+    is_seen = False
+
+
+def method_of(context: Mapping[str, Any]) -> str:
+    return str(context.get("REQUEST_METHOD") or context.get("method") or "GET")
+
+
+def is_preflight(context: Mapping[str, Any]) -> bool:
+    """Returns whether an ASGI scope or a WSGI environment is that of a browser's CORS preflight."""
+    if method_of(context) != "OPTIONS":
+        return False
+    if "REQUEST_METHOD" in context:
+        names = {name[5:].lower().replace("_", "-") for name in context if name.startswith("HTTP_")}
+    else:
+        names = {name.decode("latin-1") for name, _ in context["headers"]}
+    return names >= _PREFLIGHT_HEADERS and names.isdisjoint(_CREDENTIAL_HEADERS)
+
+
+def is_replaceable(context: Mapping[str, Any], status: int) -> bool:
+    """Returns whether a rejection may replace the response. Otherwise the caller must learn that work may be done."""
+    return 300 <= status < 500 or (200 <= status < 300 and method_of(context) in ("GET", "HEAD"))
+
+
+def cors_headers(headers: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Returns the headers without which a browser cannot read a rejection."""
+    kept = [(name, value) for name, value in headers if name.lower().startswith(_KEPT_HEADERS)]
+    return [*kept, ("vary", "Origin")] if kept else []

@@ -1,0 +1,153 @@
+"""Middleware for Django's `MIDDLEWARE`, under WSGI or ASGI."""
+
+from collections.abc import Callable, Container, Sequence
+
+from django.http import HttpRequest
+from django.http.response import HttpResponseBase
+from django.utils.deprecation import MiddlewareMixin
+
+from ._addresses import address_key
+from ._clients import Client
+from ._django import context_of, django_origin, response_of
+from ._guard import DECISION, Admitted, Also, Guard, Headers, Limits, Rejected, combined
+from ._late_keys import REVIEWS, review
+from ._run import wait_for_steps
+from ._types import Key, Seconds
+from ._unchecked import MARK, Mark, is_preflight
+
+__all__ = ["client_address", "middleware"]
+
+
+def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[HttpRequest], str | None]:
+    """Returns the default key function, for use in your own `limits`.
+
+    It takes a request of Django or REST Framework, and returns the client's IPv4 address or IPv6 /64, or None.
+    """
+    return address_key(trusted_proxies, django_origin)
+
+
+def _is_throttled_by(view: object, limits: object) -> bool:
+    """Returns whether REST Framework checks `limits` for this view, after its own authentication."""
+    of_class = getattr(getattr(view, "cls", None), "throttle_classes", ())
+    throttles = getattr(view, "initkwargs", {}).get("throttle_classes", of_class)
+    return isinstance(throttles, Sequence) and any(limits in getattr(one, "_quorate_limits", ()) for one in throttles)
+
+
+def _set_headers(response: HttpResponseBase, headers: Headers) -> None:
+    for name, value in combined(headers).items():
+        response[name] = value
+
+
+def _after_close(response: HttpResponseBase, action: Callable[[], None]) -> None:
+    close = response.close
+
+    def close_and_act() -> None:
+        try:
+            close()
+        finally:
+            action()
+
+    vars(response)["close"] = close_and_act
+
+
+class _BeforeView(MiddlewareMixin):
+    """Checks once all middleware has seen the request. Under ASGI, Django runs these methods on a thread."""
+
+    _guard: Guard[HttpRequest]
+    _limits: object
+
+    def process_view(self, request: HttpRequest, view: object, *_: object) -> HttpResponseBase | None:
+        # A function would do its work for any method, whereas a class answers OPTIONS by itself.
+        if is_preflight(request.META) and (hasattr(view, "view_class") or hasattr(view, "cls")):
+            return None
+        if self._limits is not None and _is_throttled_by(view, self._limits):
+            return None
+        verdict = wait_for_steps(self._guard.admit(request, context_of(request)))
+        if isinstance(verdict, Admitted):
+            request.META[DECISION] = verdict.decision
+            vars(request).setdefault("_quorate_admitted", {})[self] = verdict
+        return response_of(verdict) if isinstance(verdict, Rejected) else None
+
+    def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
+        context = context_of(request)
+        # A request that signs its user in has rightly been checked without one.
+        if REVIEWS in context and not getattr(getattr(request, "session", None), "modified", False):
+            wait_for_steps(review(context))
+        context.pop(REVIEWS, None)
+        verdict: Admitted | None = vars(request).get("_quorate_admitted", {}).pop(self, None)
+        if verdict is None:
+            return response
+        if response.streaming:
+            _after_close(response, verdict.permit.discard)
+        else:
+            verdict.permit.discard()
+        wait_for_steps(self._guard.conclude(verdict, response.status_code))
+        _set_headers(response, verdict.rate_limit_headers(response.status_code, response.items()))
+        return response
+
+
+class _IfUnchecked(MiddlewareMixin):
+    _guard: Guard[HttpRequest]
+
+    def process_request(self, request: HttpRequest) -> None:
+        context_of(request).setdefault(MARK, Mark())
+
+    def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
+        context = context_of(request)
+        if context[MARK].is_seen:
+            return response
+        view = request.resolver_match and request.resolver_match.func
+        result = wait_for_steps(
+            self._guard.check_response(request, context, response.status_code, list(response.items()), view)
+        )
+        if not isinstance(result, Rejected):
+            _set_headers(response, result)
+            return response
+        replacement = response_of(result)
+        # Closing a response ends the request, so the replaced one's files must wait for that.
+        vars(replacement)["_resource_closers"].extend(vars(response)["_resource_closers"])
+        return replacement
+
+
+def middleware(
+    client: Client,
+    policy: str | Callable[[HttpRequest], str | None] = "",
+    *,
+    limits: Callable[[HttpRequest], Limits] | None = None,
+    if_unchecked: bool = False,
+    skip: Callable[[HttpRequest], bool] | None = None,
+    key: Callable[[HttpRequest], Key | None] | None = None,
+    cost: int | Callable[[HttpRequest], int] = 1,
+    also: Sequence[Also[HttpRequest]] = (),
+    request_id: Callable[[HttpRequest], Key | None] | None = None,
+    refund_on: Container[int] = (),
+    timeout: Seconds | None = None,
+    trusted_proxies: Sequence[str] = (),
+    headers: Sequence[str] = ("x-ratelimit",),
+) -> type[MiddlewareMixin]:
+    """Returns a middleware class that answers denials with 429. Assign it to a name, and list that in `MIDDLEWARE`.
+
+    It checks just before the view, so `request.user` is known. It leaves a view of REST Framework to that view's
+    `quorate.drf.throttle`, if both have the same `limits`. With `if_unchecked`, list it before authentication.
+
+    The arguments are those of `quorate.asgi.RateLimitMiddleware`, with synchronous functions of the `HttpRequest`. The
+    view finds the decision in `request.META["quorate.decision"]`.
+    """
+    guard: Guard[HttpRequest] = Guard(
+        client,
+        django_origin,
+        policy,
+        limits=limits,
+        skip=skip,
+        key=key,
+        cost=cost,
+        also=also,
+        request_id=request_id,
+        refund_on=refund_on,
+        timeout=timeout,
+        trusted_proxies=trusted_proxies,
+        headers=headers,
+        has_user_in_context=False,
+    )
+    base = _IfUnchecked if if_unchecked else _BeforeView
+    return type("RateLimitMiddleware", (base,), {"_guard": guard, "_limits": staticmethod(limits) if limits else None})

@@ -1,0 +1,152 @@
+"""A Flask extension that checks limits after the application's authentication."""
+
+import functools
+from collections.abc import Callable, Container, Sequence
+from typing import Any, TypeVar, cast
+
+import flask
+from flask import Flask, Request, Response, request
+
+from ._addresses import Origin, address_key, wsgi_origin
+from ._clients import Client
+from ._guard import DECISION, Admitted, Also, Guard, Limits, Rejected, combined
+from ._late_keys import REVIEWS, review
+from ._run import wait_for_steps
+from ._types import Key, Seconds
+from ._unchecked import MARK, is_preflight
+
+__all__ = ["RateLimit", "client_address"]
+
+View = TypeVar("View", bound=Callable[..., Any])
+
+# The name under which the environment has the verdict of each `RateLimit` that has seen the request.
+_VERDICTS = "quorate.verdicts"
+# The attribute that lists the `RateLimit`s that decorate a view. `functools.wraps` copies it to outer decorators.
+_DECORATORS = "_quorate_limits"
+
+
+def _origin(request: Request) -> Origin:
+    return wsgi_origin(request.environ)
+
+
+def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Request], str | None]:
+    """Returns the default key function, for use in your own `limits`.
+
+    It takes Flask's `request`, and returns the client's IPv4 address or IPv6 /64, or None.
+    """
+    return address_key(trusted_proxies, _origin)
+
+
+class RateLimit:
+    """Checks limits before a view runs, and answers denials with 429. CORS preflights are not charged.
+
+    After `init_app`, it checks each request once all `before_request` functions have run, whenever they were added.
+    If a decorator authenticates a view, put this object below it, and the check moves there:
+
+        @app.get("/orders")
+        @auth.login_required
+        @limit
+        def orders(): ...
+
+    The arguments are those of `quorate.asgi.RateLimitMiddleware`, with synchronous functions of the `Request`. The view
+    finds the decision in `request.environ["quorate.decision"]`. A concurrency limit is held until the view or its stream ends.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        policy: str | Callable[[Request], str | None] = "",
+        *,
+        limits: Callable[[Request], Limits] | None = None,
+        skip: Callable[[Request], bool] | None = None,
+        key: Callable[[Request], Key | None] | None = None,
+        cost: int | Callable[[Request], int] = 1,
+        also: Sequence[Also[Request]] = (),
+        request_id: Callable[[Request], Key | None] | None = None,
+        refund_on: Container[int] = (),
+        timeout: Seconds | None = None,
+        trusted_proxies: Sequence[str] = (),
+        headers: Sequence[str] = ("x-ratelimit",),
+    ) -> None:
+        self._guard: Guard[Request] = Guard(
+            client,
+            _origin,
+            policy,
+            limits=limits,
+            skip=skip,
+            key=key,
+            cost=cost,
+            also=also,
+            request_id=request_id,
+            refund_on=refund_on,
+            timeout=timeout,
+            trusted_proxies=trusted_proxies,
+            headers=headers,
+            has_user_in_context=False,
+        )
+        # In debug mode and in tests, an exception gets no response.
+        flask.got_request_exception.connect(_end_failed_request)
+
+    def init_app(self, app: Flask) -> None:
+        """Checks every request of `app`."""
+        preprocess = app.preprocess_request
+
+        def preprocess_and_check(*context: Any) -> object:
+            early_response = preprocess(*context)
+            if early_response is not None:
+                return early_response
+            # A request without a route is left to the middleware with `if_unchecked`, if there is one.
+            if request.routing_exception is not None and MARK in request.environ:
+                return None
+            view = app.view_functions.get(request.endpoint or "")
+            is_automatic = request.method == "OPTIONS" and getattr(request.url_rule, "provide_automatic_options", False)
+            return None if self in getattr(view, _DECORATORS, ()) and not is_automatic else self._check()
+
+        # Flask has no hook between the last `before_request` function of a blueprint and the view.
+        vars(app)["preprocess_request"] = preprocess_and_check
+
+    def __call__(self, view: View) -> View:
+        """Checks the requests of `view` here, after the decorators above have run."""
+
+        @functools.wraps(view)
+        def limited(*arguments: Any, **options: Any) -> object:
+            rejection = self._check()
+            return flask.current_app.ensure_sync(view)(*arguments, **options) if rejection is None else rejection
+
+        setattr(limited, _DECORATORS, (*getattr(view, _DECORATORS, ()), self))
+        return cast("View", limited)
+
+    def _check(self) -> Response | None:
+        environ = request.environ
+        verdicts = environ.setdefault(_VERDICTS, {})
+        if self in verdicts or is_preflight(environ):
+            return None
+        verdict = verdicts[self] = wait_for_steps(self._guard.admit(request, environ))
+        if isinstance(verdict, Rejected):
+            return flask.current_app.response_class(verdict.body, verdict.status, verdict.headers)
+        if verdict is not None:
+            environ[DECISION] = verdict.decision
+        flask.after_this_request(functools.partial(self._finish, verdict))
+        return None
+
+    def _finish(self, verdict: Admitted | None, response: Response) -> Response:
+        # A request that signs its user in has rightly been checked without one.
+        if REVIEWS in request.environ and not flask.session.modified:
+            wait_for_steps(review(request.environ))
+        request.environ.pop(REVIEWS, None)
+        if verdict is None:
+            return response
+        if response.is_streamed and not response.direct_passthrough:
+            response.call_on_close(verdict.permit.discard)
+        else:
+            verdict.permit.discard()
+        wait_for_steps(self._guard.conclude(verdict, response.status_code))
+        response.headers.update(combined(verdict.rate_limit_headers(response.status_code, response.headers.items())))
+        return response
+
+
+def _end_failed_request(_: Flask, **__: object) -> None:
+    for limit, verdict in request.environ.get(_VERDICTS, {}).items():
+        if isinstance(verdict, Admitted):
+            verdict.permit.discard()
+            wait_for_steps(limit._guard.conclude(verdict, 500))

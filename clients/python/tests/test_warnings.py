@@ -1,0 +1,136 @@
+"""What the log and the hook `on_decision` tell about a client and its set-up."""
+
+import asyncio
+import os
+from typing import Any
+
+import pytest
+from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
+from werkzeug.middleware.proxy_fix import ProxyFix
+
+import quorate.asgi
+import quorate.wsgi
+from quorate import Client, InvalidError, Limit, Outcome, UnavailableError, UnknownPolicyError
+from quorate.testing import FakeCluster
+from test_client import eventually
+from test_web import wsgi
+
+UNLISTED, REPLACED = "not a trusted proxy", "has replaced the peer"
+
+
+def phrases(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [next((it for it in (UNLISTED, REPLACED) if it in message), message) for message in caplog.messages]
+
+
+@pytest.mark.parametrize(
+    ("allowed", "trusted", "forwarded", "key", "logged"),
+    [
+        ("*", ["10.0.0.0/8"], "192.0.2.1, 203.0.113.5", "192.0.2.1", [REPLACED]),
+        ("*", [], "192.168.0.1:80, 203.0.113.5", "192.168.0.1", [REPLACED]),
+        ("*", ["10.0.0.0/8"], "203.0.113.5, 10.0.0.9", "203.0.113.5", []),
+        ("10.0.0.2", [], "192.168.0.1", "192.168.0.1", []),
+        ("10.0.0.2", ["10.0.0.0/8"], "192.0.2.1, 2001:db8::1, 10.0.0.9", "2001:db8::/64", []),
+        ("127.0.0.1", ["10.0.0.0/8"], "192.0.2.1, 203.0.113.5", "203.0.113.5", []),
+        ("127.0.0.1", ["172.16.0.0/12"], "203.0.113.5", "10.0.0.2", [UNLISTED]),
+    ],
+)
+def test_uvicorn_is_reported_if_it_takes_another_address(
+    caplog: pytest.LogCaptureFixture, allowed: str, trusted: list[str], forwarded: str, key: str, logged: list[str]
+) -> None:
+    address, keys = quorate.asgi.client_address(trusted), []
+
+    async def app(scope: Any, *_: object) -> None:
+        keys.append(address(scope))
+
+    for _ in range(3):
+        scope: Any = {
+            "type": "http",
+            "client": ("10.0.0.2", 4711),
+            "headers": [(b"x-forwarded-for", forwarded.encode())],
+        }
+        asyncio.run(ProxyHeadersMiddleware(app, allowed)(scope, None, None))
+    assert (keys, phrases(caplog)) == ([key] * 3, logged)
+
+
+@pytest.mark.parametrize(
+    ("hops", "trusted", "peer", "key", "logged"),
+    [
+        (1, [], "10.0.0.2", "192.168.0.5", []),
+        (1, ["10.0.0.0/8"], "10.0.0.2", "192.168.0.5", []),
+        (2, ["10.0.0.0/8"], "10.0.0.2", "192.0.2.1", [REPLACED]),
+        (1, ["10.0.0.0/8"], "198.51.100.1", "192.168.0.5", [REPLACED]),
+    ],
+)
+def test_proxy_fix_is_reported_if_it_takes_another_address(
+    caplog: pytest.LogCaptureFixture, hops: int, trusted: list[str], peer: str, key: str, logged: list[str]
+) -> None:
+    address = quorate.wsgi.client_address(trusted)
+    app: Any = ProxyFix(lambda environ, _: address(environ), x_for=hops)
+    assert app({"REMOTE_ADDR": peer, "HTTP_X_FORWARDED_FOR": "192.0.2.1, 192.168.0.5"}, None) == key
+    assert phrases(caplog) == logged
+
+
+def test_forked_child_gets_native_warnings(caplog: pytest.LogCaptureFixture) -> None:
+    address = quorate.wsgi.client_address()
+    if (child := os.fork()) == 0:
+        try:
+            address({"REMOTE_ADDR": "172.18.0.2", "HTTP_X_FORWARDED_FOR": "192.0.2.1"})
+        finally:
+            os._exit(phrases(caplog) != [UNLISTED])
+    assert os.waitpid(child, 0)[1] == 0
+
+
+def test_one_kind_of_warning_hides_no_other(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    keys = iter([None, "k"])
+    web = wsgi({"client": client, "policy": "misspelled", "key": lambda _: next(keys)})
+    assert [web.get("/").status_code for _ in range(2)] == [400, 500]
+    assert ["has no key" in caplog.messages[0], "policy misspelled" in caplog.messages[1]] == [True, True]
+
+
+def test_hook_gets_each_decision_and_error(client: Client) -> None:
+    outcomes: list[Outcome] = []
+    client.on_decision = outcomes.append
+    decisions = [
+        client.check_all(iter([Limit("two", "k", 2), Limit("monthly", "k")])),
+        client.acquire("two", "k", wait=0.1),
+        client.reserve("tokens", "k").decision,
+        client.permit("jobs", "k").decision,
+    ]
+    with pytest.raises(UnknownPolicyError) as failure:
+        client.check("misspelled", "k")
+    client.peek("two", "k")
+    assert [one.policies for one in outcomes] == [("two", "monthly"), ("two",), ("tokens",), ("jobs",), ("misspelled",)]
+    assert [(one.decision, one.error) for one in outcomes] == [
+        *((one, None) for one in decisions),
+        (None, failure.value),
+    ]
+    client.on_decision = None
+    assert (client.check("monthly", "k").allowed, len(outcomes)) == (True, 5)
+
+
+def test_failing_hook_fails_no_request(fake: FakeCluster, caplog: pytest.LogCaptureFixture) -> None:
+    web = wsgi({"client": fake.client(timeout=20, on_decision=lambda _: 1 / 0), "policy": "two"})
+    assert [web.get("/").status_code for _ in range(3)] == [200, 200, 429]
+    assert caplog.text.count("ZeroDivisionError") == 1
+
+
+@pytest.mark.parametrize("hook", ["count", asyncio.sleep])
+def test_hook_must_be_a_plain_function(hook: Any) -> None:
+    with pytest.raises(InvalidError, match="on_decision"):
+        Client(on_decision=hook)
+
+
+def test_policy_fails_open_only_until_the_client_has_connected(
+    fake: FakeCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    fake.set_unavailable()
+    client = fake.client(timeout=0.05, connect_timeout=0, fail_open_until_connected=["monthly"])
+    assert [client.check("monthly", "k").decided_by for _ in range(2)] == ["fail_open"] * 2
+    assert caplog.text.count("the policy monthly is decided by its fallback") == 1
+    with pytest.raises(UnavailableError):
+        client.check("two", "k")
+    fake.set_unavailable(False)
+    eventually(lambda: not client.check("monthly", "k", timeout=20).degraded)
+    fake.set_unavailable()
+    with pytest.raises(UnavailableError):
+        client.check("monthly", "k")
