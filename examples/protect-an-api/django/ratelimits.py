@@ -1,0 +1,36 @@
+import os
+
+import quorate
+from django.http import HttpRequest
+from quorate import Limit
+from quorate.django import client_address, middleware
+from quorate.drf import throttle
+
+PROXIES = os.environ.get("TRUSTED_PROXIES", "10.0.0.0/8").split(",")
+
+# Each worker connects to QUORATE_ENDPOINTS, such as "a:7600,b:7600,c:7600".
+limiter = quorate.Client(fail_open_until_connected=["per-user", "per-address", "global", "search"])
+client_ip = client_address(PROXIES)
+
+
+def limits(request: HttpRequest) -> list[Limit | None]:
+    user = request.user.pk
+    address = client_ip(request) or ""  # a request without an address gets 400
+    return [
+        Limit("per-user", user) if user is not None else None,
+        Limit("per-address", address),
+        Limit("global", "everyone"),
+        Limit("search", address if user is None else user) if request.path_info == "/search" else None,
+    ]
+
+
+# REST Framework asks its throttle after authentication and permissions.
+Throttle = throttle(limiter, limits=limits)
+# Counts what the throttle never sees, such as wrong tokens, against the address.
+AddressLimit = middleware(
+    limiter,
+    "per-address",
+    if_unchecked=True,
+    trusted_proxies=PROXIES,
+    skip=lambda request: request.path_info in ("/health", "/metrics"),
+)

@@ -1,0 +1,30 @@
+from django.http import HttpResponse
+from django.urls import path
+from rest_framework.decorators import api_view, permission_classes
+from rest_framework.permissions import IsAuthenticated
+from rest_framework.request import Request
+from rest_framework.response import Response
+
+
+@api_view()
+def items(request: Request) -> Response:
+    return Response([])
+
+
+@api_view()
+def search(request: Request) -> Response:
+    return Response([])
+
+
+@api_view()
+@permission_classes([IsAuthenticated])
+def me(request: Request) -> Response:
+    return Response({"id": request.user.pk})
+
+
+urlpatterns = [
+    path("items", items),
+    path("search", search),
+    path("me", me),
+    path("health", lambda request: HttpResponse("ok")),
+]

@@ -1,0 +1,77 @@
+import os
+from typing import Annotated
+
+import quorate
+from fastapi import APIRouter, Depends, FastAPI, HTTPException, Request
+from fastapi.middleware.cors import CORSMiddleware
+from fastapi.security import OAuth2PasswordBearer
+from quorate import Limit
+from quorate.asgi import RateLimitMiddleware, client_address
+from quorate.fastapi import RateLimit
+
+PROXIES = os.environ.get("TRUSTED_PROXIES", "10.0.0.0/8").split(",")
+USERS = {f"token-{user}": user for user in range(1000)}  # stands in for your database
+
+# The client connects to QUORATE_ENDPOINTS, such as "a:7600,b:7600,c:7600", and closes when the process exits.
+limiter = quorate.AsyncClient(fail_open_until_connected=["per-user", "per-address", "global", "search"])
+client_ip = client_address(PROXIES)
+bearer = OAuth2PasswordBearer(tokenUrl="token", auto_error=False)
+
+
+async def get_current_user(token: Annotated[str | None, Depends(bearer)]) -> int | None:
+    if token is not None and token not in USERS:
+        raise HTTPException(401, "Invalid token", {"WWW-Authenticate": "Bearer"})
+    return USERS.get(token or "")
+
+
+User = Annotated[int | None, Depends(get_current_user)]
+
+
+async def limits(request: Request, user: User) -> list[Limit | None]:
+    address = client_ip(request) or ""  # a request without an address gets 400
+    return [
+        Limit("per-user", user) if user is not None else None,
+        Limit("per-address", address),
+        Limit("global", "everyone"),
+        Limit("search", address if user is None else user) if request.scope["endpoint"] is search else None,
+    ]
+
+
+api = APIRouter(dependencies=[Depends(RateLimit(limiter, limits=limits))])
+
+
+@api.get("/items")
+async def items() -> list[str]:
+    return []
+
+
+@api.get("/search")
+async def search() -> list[str]:
+    return []
+
+
+@api.get("/me")
+async def me(user: User) -> dict[str, int]:
+    if user is None:
+        raise HTTPException(401, "Not authenticated", {"WWW-Authenticate": "Bearer"})
+    return {"id": user}
+
+
+app = FastAPI()
+app.include_router(api)
+app.add_api_route("/health", lambda: "ok")
+# Counts what the dependency never sees, such as wrong tokens, against the address.
+app.add_middleware(
+    RateLimitMiddleware,
+    client=limiter,
+    policy="per-address",
+    if_unchecked=True,
+    trusted_proxies=PROXIES,
+    skip=lambda scope: scope["path"] in ("/health", "/metrics"),
+)
+app.add_middleware(
+    CORSMiddleware,
+    allow_origins=["https://app.example.com"],
+    allow_headers=["Authorization"],
+    expose_headers=["Retry-After", "X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset"],
+)
