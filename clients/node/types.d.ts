@@ -717,8 +717,12 @@ export interface UncheckedOption {
   ifUnchecked?: boolean | undefined;
 }
 
-/** Because of `object`, a function can cast this to the application's own type of request. */
-type CastableRequest = DefaultRequest & object;
+/** The members that authentication commonly adds to a request. */
+type CallerMember =
+  | `${"user" | "account" | "customer" | "tenant" | "client" | "org" | "organization" | "team"}${"" | "Id"}`
+  | ("apiKey" | "auth" | "claims" | "identity" | "jwt" | "plan" | "principal" | "session" | "token");
+/** Express's request, which a function can also cast to a type with such members. TypeScript allows no cast to unknown ones. */
+type CastableRequest = DefaultRequest | (DefaultRequest & { [Name in Exclude<CallerMember, keyof DefaultRequest>]?: any });
 type UnlessExpress<Request> = Request extends DefaultRequest ? never : Request;
 
 /**

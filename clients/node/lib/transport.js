@@ -184,10 +184,11 @@ class Transport {
   #recordFailure(call, startedAt, cause) {
     const limits = limitsOf(call);
     const { route, body } = call;
-    let probe;
-    if (limits) probe = () => this.probe(limits);
+    let probe = limits && (() => this.probe(limits));
     // A handle hides its key, but these calls take effect only once.
-    else if (SELF_PROBING_ROUTES.includes(route)) probe = () => this.send({ route, body, isRepeatable: true, isProbe: true, timeoutMs: this.timeoutMs });
+    if ("handle" in body && SELF_PROBING_ROUTES.includes(route)) {
+      probe = () => this.send({ route, body, isRepeatable: true, isProbe: true, timeoutMs: this.timeoutMs });
+    }
     this.breaker.recordFailure(startedAt, cause, call.isProbe ? undefined : probe);
   }
 

@@ -240,7 +240,8 @@ test("a check that has lost its ID is not repeated, and an impossible refund is 
   const warn = context.mock.method(console, "warn", () => {});
   const seen = gateway(context, { check: [failure("malformed"), failure("unavailable", true)] });
   assert.equal(await visit({ client: new Client() }), 503);
-  assert.deepEqual([seen.check.length, seen.refund.length, warn.mock.callCount()], [2, 0, 1]);
+  const warnings = warn.mock.calls.map((call) => call.arguments[0].match(/its refund failed|got no decision/)?.[0]).sort();
+  assert.deepEqual([seen.check.length, seen.refund.length, warnings], [2, 0, ["got no decision", "its refund failed"]]);
 });
 
 test("the middleware refuses options that contradict each other", () => {

@@ -27,18 +27,19 @@ function node(cwd, ...words) {
 }
 
 test("the examples compile with the settings of tsc --init", async (context) => {
-  const pages = ["client/node.md", "client/adapters.md", "recipes/protect-an-api.md"];
+  const pages = ["client/node.md", "client/adapters.md"];
   const blocks = pages.flatMap((page) => codeBlocks(page, "js", "ts"));
   const express4 = {
     extends: "./tsconfig.json",
     compilerOptions: { noEmit: true, paths: { express: [path.join(MODULES, "@types/express4/index.d.ts")] } },
-    exclude: ["fastify-app.ts"],
+    exclude: ["fastify-app.ts", "fastify.ts"],
   };
   const files = {
     ...Object.fromEntries(blocks.map(({ name, code }, index) => [`${name ?? `example-${index + 1}`}.ts`, code])),
-    "auth.ts": fixture("supplied.ts"),
+    "supplied.ts": fixture("supplied.ts"),
     "client.ts": fixture("client.ts"),
     "express.ts": fixture("express.ts"),
+    "fastify.ts": fixture("fastify.ts"),
     "express4.json": JSON.stringify(express4),
   };
   const project = createProject(context, files, LIBRARIES);

@@ -107,6 +107,14 @@ test("an aligned store refuses a bad option, a missing window and a fallback's a
   await assert.rejects(storeFor({ client }, {}).increment("k"), { code: "unavailable" });
 });
 
+test("a denial of a key that has no window yet does not invite a repeat at once", async (t) => {
+  t.mock.timers.enable({ apis: ["Date"], now: 0 });
+  const client = { check: async () => ({ allowed: false, limit: 0, used: 0, resetAfterMs: 0 }) };
+  for (const aligned of [true, false]) {
+    assert.equal((await storeFor({ client, aligned }, {}).increment("k")).resetTime.getTime(), HOUR_MS);
+  }
+});
+
 test("a missing default policy names the file to apply", async () => {
   const cause = new QuorateError("unknown_policy", "no such policy");
   const options = { client: { check: () => Promise.reject(cause) }, aligned: false };

@@ -1,7 +1,8 @@
 // Programs that must compile with the types of Express 4 and 5.
+import http from "node:http";
 import express, { type Request, type RequestHandler } from "express";
 import { slowDown } from "express-slow-down";
-import { Client, QuorateStore, addressKey, expressMiddleware } from "quorate";
+import { Client, type ExpressRequest, QuorateStore, addressKey, expressMiddleware, nestGuard } from "quorate";
 
 const client = new Client({ token: process.env.TOKEN });
 const kept = expressMiddleware({
@@ -28,3 +29,29 @@ express()
 expressMiddleware({ client, policy: "p", key: addressKey, skip: (request) => request.path === "/health" });
 // @ts-expect-error The request has a type.
 expressMiddleware({ client, policy: "p", key: (request) => request.misspelled });
+
+// A function can cast its request to the application's own type, or pass it on as Express's.
+type Tenant = ExpressRequest & { tenant: string };
+declare function tenantOf(request: Request): string;
+express()
+  .use(expressMiddleware({ client, policy: "p", key: (request) => (request as Tenant).tenant }))
+  .use(expressMiddleware({ client, limits: [{ policy: "p", cost: (request) => (request as { plan: { units: number } }).plan.units }] }))
+  .use(expressMiddleware({ client, policy: "p", key: (request) => (request as ExpressRequest & { user: string }).user }))
+  .use(expressMiddleware({ client, policy: "p", key: (request) => request.on("close", () => {}).accepts(["json"]) || request.header("a") }))
+  .use(expressMiddleware({ client, policy: "p", key: (request: ExpressRequest) => (request as ExpressRequest & { own: string }).own }))
+  .use(expressMiddleware({ client, policy: "p", key: (request) => (request as Request & Tenant).tenant }))
+  .use(expressMiddleware({ client, policy: "p", key: (request) => tenantOf(request), ifUnchecked: true }));
+
+// A server of `node:http` can use the middleware.
+const plain = expressMiddleware<http.IncomingMessage & ExpressRequest>({ client, policy: "p", key: (request) => request.socket.remoteAddress });
+http.createServer((request, response) => plain(request, response, () => response.end()));
+express().get("/f/:id", plain, (request, response) => response.send(request.params.id));
+
+declare const response: express.Response;
+const byHeader = expressMiddleware<ExpressRequest & { headers: object }>({ client, policy: "p" });
+byHeader({ headers: {} }, response, () => {});
+byHeader({ ip: "192.0.2.7" }, response, () => {});
+
+nestGuard({ client, policy: "p", key: (request) => request.get("x-user") });
+// @ts-expect-error A guard runs too late for that.
+nestGuard({ client, policy: "p", ifUnchecked: true });

@@ -2,8 +2,6 @@
 import type { Express as Application, RequestHandler } from "express";
 import type * as quorate from "quorate";
 
-export declare const authenticate: RequestHandler;
-
 declare global {
   namespace Express {
     interface Request {

@@ -1,0 +1,100 @@
+// The warnings about a wrong set-up, and their absence from a right one.
+"use strict";
+
+const assert = require("node:assert/strict");
+const { test } = require("node:test");
+const { setImmediate: nextTurn } = require("node:timers/promises");
+const express = require("express");
+const Fastify = require("fastify");
+const { expressMiddleware, fastifyHook } = require("..");
+const { warn } = require("../lib/warn.js");
+const { serve } = require("./cluster.js");
+const { captureWarnings } = require("./warnings.js");
+
+const MINUTE_MS = 60_000;
+const grant = async () => ({ allowed: true, headers: {} });
+const granting = () => ({ check: grant, checkAll: grant });
+const PER_USER = { policy: "per-user", key: (request) => request.user, skip: (request) => !request.user };
+let now = 0;
+
+/** Captures warnings, on a clock that is a minute past those of earlier tests and stands still. */
+function freshLog(context) {
+  now += MINUTE_MS;
+  context.mock.method(performance, "now", () => now);
+  return captureWarnings(context);
+}
+
+async function visit(url, options) {
+  await (await fetch(url, options)).text();
+  await nextTurn();
+}
+
+function authenticate(request, response) {
+  request.user = request.get("authorization") ?? request.query.password;
+  response.end();
+}
+
+test("each kind is logged at once and then once a minute, on one line", (context) => {
+  const [warnings, owner] = [freshLog(context), {}];
+  warn(owner, "a", "first\nline");
+  warn(owner, "b", "other kind");
+  now += MINUTE_MS - 1;
+  warn(owner, "a", "too early");
+  now += 1;
+  warn(owner, "a", "again");
+  assert.deepEqual(warnings, ["quorate: first line", "quorate: other kind", "quorate: again"]);
+});
+
+test("a key that appears after the check is reported, also behind many anonymous visitors", async (context) => {
+  const byPolicy = { policy: (request) => request.user && "per-user", key: (request) => request.user };
+  for (const options of [{ limits: [PER_USER, { policy: "per-address" }] }, PER_USER, byPolicy]) {
+    const warnings = freshLog(context);
+    const app = express().use(expressMiddleware({ client: granting(), ...options })).use("/v1", express.Router().use(authenticate));
+    const url = `${await serve(context, app)}/v1/items`;
+    for (let count = 0; count < 10; count++) await visit(url);
+    assert.deepEqual(warnings, []);
+    await visit(url, { headers: { authorization: "ann" } });
+    assert.match(warnings.join("\n"), /^quorate: the limit "per-user" [^\n]* only after the check[^\n]*$/);
+  }
+});
+
+test("a sign-in, a router's path and a failing function raise no warning, and few calls are repeated", async (context) => {
+  const warnings = freshLog(context);
+  const skip = context.mock.fn((request) => request.path !== "/search");
+  const failing = (request) => !request.res.writableEnded || assert.fail("called after the response");
+  const limits = [PER_USER, { policy: "search", key: () => "k", skip }, { policy: "other", key: () => "k", skip: failing }];
+  const app = express().use(expressMiddleware({ client: granting(), limits })).use("/v1", express.Router().use(authenticate));
+  const url = `${await serve(context, app)}/v1/search`;
+  await visit(`${url}?password=right`, { method: "POST" });
+  for (let count = 0; count < 19; count++) await visit(url);
+  assert.deepEqual([warnings, skip.mock.callCount()], [[], 20 + 3]);
+});
+
+const PROXIED = {
+  Express: (context, trusted) =>
+    serve(context, express().set("trust proxy", trusted).use(expressMiddleware({ client: granting(), policy: "p" }), authenticate)),
+  Fastify(context, trustProxy) {
+    const app = Fastify({ trustProxy, forceCloseConnections: true }).addHook("onRequest", fastifyHook({ client: granting(), policy: "p" }));
+    context.after(() => app.close());
+    return app.listen({ host: "127.0.0.1", port: 0 });
+  },
+};
+
+for (const [name, start] of Object.entries(PROXIED)) {
+  test(`${name}: an unlisted proxy and trust in everyone are reported`, async (context) => {
+    const cases = [
+      [false, "192.0.2.7", ["not a trusted proxy"]],
+      ["10.0.0.0/8", "192.0.2.7", ["not a trusted proxy"]],
+      ["10.0.0.0/8", undefined, []],
+      [true, "192.0.2.7", ["has replaced the peer"]],
+      ["127.0.0.1", "198.51.100.1, 192.0.2.7", []],
+      ["127.0.0.1", "127.0.0.1", []],
+      [(_, hop) => hop < 2, "198.51.100.1, 192.0.2.7", []],
+    ];
+    for (const [trusted, forwarded, expected] of cases) {
+      const warnings = freshLog(context);
+      await visit(await start(context, trusted), { headers: forwarded ? { "x-forwarded-for": forwarded } : {} });
+      assert.deepEqual(warnings.map((line) => line.match(/not a trusted proxy|has replaced the peer/)?.[0]), expected, `${trusted} ${forwarded}`);
+    }
+  });
+}
