@@ -33,14 +33,14 @@ expressMiddleware({ client, policy: "p", key: (request) => request.misspelled })
 // A function can cast its request to the application's own type, or pass it on as Express's.
 type Tenant = ExpressRequest & { tenant: string };
 declare function tenantOf(request: Request): string;
-express()
-  .use(expressMiddleware({ client, policy: "p", key: (request) => (request as Tenant).tenant }))
-  .use(expressMiddleware({ client, limits: [{ policy: "p", cost: (request) => (request as { plan: { units: number } }).plan.units }] }))
-  .use(expressMiddleware({ client, policy: "p", key: (request) => (request as ExpressRequest & { user: string }).user }))
-  .use(expressMiddleware({ client, policy: "p", key: (request) => request.on("close", () => {}).accepts(["json"]) || request.header("a") }))
-  .use(expressMiddleware({ client, policy: "p", key: (request: ExpressRequest) => (request as ExpressRequest & { own: string }).own }))
-  .use(expressMiddleware({ client, policy: "p", key: (request) => (request as Request & Tenant).tenant }))
-  .use(expressMiddleware({ client, policy: "p", key: (request) => tenantOf(request), ifUnchecked: true }));
+expressMiddleware({ client, policy: "p", key: (request) => (request as Tenant).tenant });
+expressMiddleware({ client, limits: [{ policy: "p", cost: (request) => (request as { plan: { units: number } }).plan.units }] });
+expressMiddleware({ client, policy: "p", key: (request) => (request as ExpressRequest & { userId: string }).userId });
+expressMiddleware({ client, policy: "p", key: (request) => (request as Request & { own: string }).own });
+expressMiddleware<ExpressRequest>({ client, policy: "p", key: (request) => (request as ExpressRequest & { own: string }).own });
+expressMiddleware({ client, policy: "p", key: (request) => request.on("close", () => {}).accepts(["json"]) || request.header("a") });
+express().use(expressMiddleware({ client, policy: "p", key: (request) => tenantOf(request), ifUnchecked: true }));
+export const passedOn = expressMiddleware({ client, policy: "p", key: (request) => tenantOf(request) });
 
 // A server of `node:http` can use the middleware.
 const plain = expressMiddleware<http.IncomingMessage & ExpressRequest>({ client, policy: "p", key: (request) => request.socket.remoteAddress });
