@@ -46,6 +46,11 @@ dist *args:
 test-proxies *proxies: programs
     tests/proxies/run target/debug {{proxies}}
 
+# Tests the applications of examples/protect-an-api; `--framework NAME` selects one, and `--soak SECONDS` sends light traffic.
+test-apps *args:
+    cargo build --workspace --exclude quorate-peers --lib --bins --examples
+    tests/apps/run "${CARGO_TARGET_DIR:-target}/debug" {{args}}
+
 # Compares bills with what a Rust, a Python and a Node instance served, through 20 stalls and 5 killed leaders.
 test-service *args:
     cargo build --workspace --exclude quorate-peers --lib --bins --examples

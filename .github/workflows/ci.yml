@@ -42,7 +42,7 @@ jobs:
         if: matrix.steps == 'clients'
         run: |
           sudo apt-get update -qq
-          sudo apt-get install -qq --no-install-recommends nginx rubocop ruby ruby-rack-attack ruby-minitest
+          sudo apt-get install -qq --no-install-recommends jq nginx rubocop ruby ruby-rack-attack ruby-minitest
       - run: .ci/run ${{ matrix.steps }}
 
   macos:
