@@ -189,6 +189,8 @@ pub(crate) const ADMIN_HEDGE_DELAY: Duration = Duration::from_millis(1500);
 pub(crate) const ADMIN_STALE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Rounds over all endpoints after which a call of `Admin`, or of `Limits` without a client, ends if no node has responded.
 pub(crate) const UNANSWERED_ROUNDS: u32 = 3;
+/// Time for which the shortest round trip to a shard stands for the later ones.
+pub(crate) const ROUND_TRIP_WINDOW: Duration = Duration::from_secs(10);
 /// Default deadline of a call of `Limits`. It covers a failover.
 pub(crate) const LIMITS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Upper bound on the deadline of a call of `Limits`, so that no retry outlives its idempotency key.
@@ -321,9 +323,12 @@ pub(crate) const FORWARDED_HOPS: usize = 32;
 /// full.
 #[cfg(feature = "tower")]
 pub(crate) const FORWARDED_BYTES: usize = 64 << 10;
-/// Requests with credentials that a layer serves without ever finding a limit's key, after which it warns.
+/// Requests with a token after which a layer warns of a limit that has never found its key.
 #[cfg(feature = "tower")]
-pub(crate) const KEYLESS_REQUESTS: u32 = 10;
+pub(crate) const KEYLESS_TOKEN_REQUESTS: u32 = 10;
+/// The same for requests with a cookie, which anonymous visitors have too.
+#[cfg(feature = "tower")]
+pub(crate) const KEYLESS_COOKIE_REQUESTS: u32 = 1_000;
 /// Maximum keys for verifying signed identities.
 #[cfg(feature = "tower")]
 pub(crate) const SIGNING_KEYS: usize = 16;

@@ -361,7 +361,9 @@ impl Client {
 
     /// Returns the calls of the gRPC API, on this client's connections and with its topology.
     pub fn limits(&self) -> Limits {
-        Limits { unary: self.dispatcher.unary(Some(crate::caps::LIMITS_TIMEOUT)) }
+        let mut unary = self.dispatcher.unary(Some(crate::caps::LIMITS_TIMEOUT));
+        unary.default_wait = Some(unary.deadline);
+        Limits { unary }
     }
 
     /// Like [`check`](Self::check), but the charge can be corrected once, when the actual cost is known: see

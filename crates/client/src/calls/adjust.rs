@@ -53,7 +53,7 @@ impl<'a> Adjust<'a> {
     }
 
     /// Sets how long to wait for the adjustment, counted from when it is awaited. The default is three seconds, or the
-    /// client's deadline if that is longer.
+    /// client's deadline if that is longer. Once an outage has outlasted the default, calls that have it fail at once.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -94,6 +94,9 @@ impl<'a> Adjust<'a> {
                 return Err(Error::closed());
             }
             return self.dispatcher.unary(self.deadline).with_id(id).adjust(spec.limits.remove(0), units).await;
+        }
+        if let Some(error) = self.dispatcher.operation_outage([spec.limits[0].key.as_bytes()], self.deadline) {
+            return Err(error);
         }
         let result = self.dispatcher.change_key(&mut spec, KeyChange::Adjust(units), deadline).await?;
         let Answer::Decision(decision) = &result.answer else { return Err(unexpected_response(&result.answer)) };

@@ -7,11 +7,12 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_core::Answer;
 
+use crate::caps;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::adjust::KeyChange;
 use crate::error::{Error, unexpected_response};
 use crate::telemetry::observe;
-use crate::types::charge::Charge;
+use crate::types::charge::{Charge, ShardCharge};
 use crate::types::check_spec::{CheckSpec, Limit};
 
 /// A call that clears a key's usage. Created by [`Client::reset`](crate::Client::reset); nothing is sent until it is
@@ -159,7 +160,11 @@ impl<'a> Refund<'a> {
     }
 
     async fn run(self) -> Result<usize, Error> {
-        let Refund { charge, deadline, is_rollback, .. } = self;
+        let Refund { charge, mut deadline, is_rollback, .. } = self;
+        let outage = self.dispatcher.operation_outage(charge.parts.iter().map(ShardCharge::key), deadline);
+        if outage.is_some() {
+            deadline = Some(caps::BACKGROUND_REFUND_TIMEOUT);
+        }
         let dispatcher = Arc::clone(self.dispatcher);
         let refund = async move {
             match &charge.stored {
@@ -167,7 +172,7 @@ impl<'a> Refund<'a> {
                 None => dispatcher.refund(&charge, is_rollback, dispatcher.operation_deadline(deadline)).await,
             }
         };
-        self.dispatcher.background_refunds.complete(observe::call("refund", None, refund)).await
+        self.dispatcher.complete_correction(observe::call("refund", None, refund), outage).await
     }
 }
 

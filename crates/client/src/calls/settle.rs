@@ -88,9 +88,17 @@ impl Settle {
         }
     }
 
-    async fn complete(self) -> Result<(Settled, Target), Error> {
+    async fn complete(mut self) -> Result<(Settled, Target), Error> {
         let dispatcher = Arc::clone(&self.dispatcher);
-        dispatcher.background_refunds.complete(self.start()).await
+        let mut outage = None;
+        if let Target::Receipts(reservation) = &self.target {
+            let keys = reservation.decision.limits.iter().map(|limit| limit.key.as_bytes());
+            outage = dispatcher.operation_outage(keys, self.deadline);
+        }
+        if outage.is_some() {
+            self.deadline = Some(crate::caps::BACKGROUND_REFUND_TIMEOUT);
+        }
+        dispatcher.complete_correction(self.start(), outage).await
     }
 
     /// Keeps the call from being compiled in each crate that awaits it.

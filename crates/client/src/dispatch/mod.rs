@@ -1,7 +1,7 @@
 //! The [`Dispatcher`], which takes a call from the denial cache through the shard's queue to its result or fallback.
 //!
 //! - `route` finds a check's shard, and `submit` puts the check in that shard's queue.
-//! - `retry` and `route_wait` decide whether and when a failed attempt is repeated.
+//! - `retry` and `route_wait` decide whether and when a failed attempt is repeated, and `outage` when a call does not wait.
 //! - `multi_shard` runs a check whose keys belong to several shards, and `precheck` tells if it is likely to be denied.
 //! - `leased` decides checks from leases, and `lease_task` renews and settles those.
 //! - `adjust` runs resets, adjustments, refunds and settlements, and `auto_refund` refunds the charges of canceled
@@ -22,12 +22,14 @@ mod late_answer;
 mod lease_task;
 mod leased;
 mod multi_shard;
+mod outage;
 pub(crate) mod permits;
 mod precheck;
 mod releases;
 pub(crate) mod request;
 mod reserved;
 mod retry;
+mod round_trip;
 mod route;
 mod route_wait;
 mod submit;
@@ -48,6 +50,7 @@ use self::background::BackgroundRefunds;
 use self::releases::Releases;
 use self::reserved::ReservedUnits;
 use self::retry::RetryState;
+use self::round_trip::RoundTrip;
 use self::route_wait::UnknownPolicies;
 use self::unary::{Connections, KnownHandles};
 use self::waiters::Waiters;
@@ -84,6 +87,7 @@ pub(crate) struct Dispatcher {
     denied_keys: DeniedKeys,
     /// The time that the latest of those denials took.
     denial_micros: AtomicU64,
+    round_trip: RoundTrip,
     leases: Option<Arc<Leases>>,
     fallbacks: Fallbacks,
     pub(crate) in_flight_limit: Option<InFlightLimit>,
@@ -133,6 +137,7 @@ impl Dispatcher {
             denial_cache,
             denied_keys,
             denial_micros: AtomicU64::new(0),
+            round_trip: RoundTrip::default(),
             leases: None,
             fallbacks,
             in_flight_limit,
@@ -356,7 +361,11 @@ impl Dispatcher {
 
     /// Returns the deadline for a refund, settlement or reset that starts now. `custom` is the caller's own, if any.
     pub(crate) fn operation_deadline(&self, custom: Option<Duration>) -> Instant {
-        Instant::now() + custom.map_or(self.deadline.max(caps::OPERATION_TIMEOUT), response_timeout)
+        Instant::now() + custom.map_or(self.operation_timeout(), response_timeout)
+    }
+
+    fn operation_timeout(&self) -> Duration {
+        self.deadline.max(caps::OPERATION_TIMEOUT)
     }
 
     /// Returns the deadline for a check that starts at `now`. `custom` is the caller's own deadline, if any.

@@ -13,6 +13,10 @@
 //! a leaky bucket is first only peeked at, and is charged once no other shard can deny. With two such shards, the first
 //! may have to keep its slot if the second then denies.
 //!
+//! A shard whose part has `block_for` is treated likewise, and is charged last of all, so that no units that are about to be
+//! refunded start a block. If its peek denies, the check is sent after all, because a peek starts no block. The exception is
+//! a client whose [round trip](super::round_trip) is too long for that, which would otherwise miss every deadline.
+//!
 //! A check that is [likely to be denied](super::precheck) peeks at all its shards, and starts over if none denies.
 //!
 //! A second round needs time. So if a check peeks first, an unresponsive shard may delay the others for only
@@ -115,11 +119,13 @@ struct ShardCheck<'a> {
     peek_spec: Option<CheckSpec<'a>>,
     /// The queued command, or the reason why it was rejected immediately.
     pending: Result<PendingCheck, Failure>,
+    /// Whether the part's units can make a later check start a block.
+    may_block: bool,
     options: FallbackOptions,
 }
 
 impl<'a> ShardCheck<'a> {
-    /// Queues the part, or its peek if the check `is_likely_denied` or the part would take a slot in a leaky bucket.
+    /// Queues the part, or its peek if the check `is_likely_denied` or a refund could not undo the part's effects.
     fn send(
         dispatcher: &Arc<Dispatcher>,
         mut spec: CheckSpec<'a>,
@@ -132,7 +138,10 @@ impl<'a> ShardCheck<'a> {
                 && (options.reserve.is_none() || limit.options.is_fixed)
                 && dispatcher.is_leaky_bucket(limit.policy_id())
         };
-        let peek_first = is_likely_denied || (!spec.peek && spec.limits.iter().any(takes_queue_slot));
+        let may_block = spec.limits.iter().any(|limit| limit.cost > 0 && dispatcher.can_block(limit.policy));
+        let is_deferred =
+            (may_block && dispatcher.round_trip.fits_twice(deadline)) || spec.limits.iter().any(takes_queue_slot);
+        let peek_first = is_likely_denied || (is_deferred && !spec.peek);
         let mut peek_spec = peek_first.then(|| dispatcher.precheck_of(&spec));
         let pending = PendingCheck::submit(
             dispatcher,
@@ -141,7 +150,7 @@ impl<'a> ShardCheck<'a> {
             deadline,
             options.reserve,
         );
-        ShardCheck { spec, peek_spec, pending, options }
+        ShardCheck { spec, peek_spec, pending, may_block, options }
     }
 
     /// Waits for the result of the queued command.
@@ -173,7 +182,7 @@ struct ShardResults<'a> {
     /// The parts that their shard did not decide, with the reason.
     failed: Vec<(CheckSpec<'a>, Failure)>,
     /// The parts to finish last: first those whose peek was allowed, with its decision, then those that have no
-    /// response yet.
+    /// response yet. Within both groups, those that may block come last.
     deferred: Vec<(ShardCheck<'a>, Option<Decision>)>,
     /// Whether a shard may have charged its part without responding in time.
     may_have_charged: bool,
@@ -187,6 +196,7 @@ impl<'a> ShardResults<'a> {
         deadline: Instant,
         options: FallbackOptions,
     ) -> ShardResults<'a> {
+        let sent = Instant::now();
         // Queue all parts before awaiting the first.
         let parts: Vec<ShardCheck<'_>> = groups
             .into_iter()
@@ -201,6 +211,9 @@ impl<'a> ShardResults<'a> {
                 Some(half) => timeout_at(half, part.outcome()).await.ok(),
                 None => Some(part.outcome().await),
             };
+            if part.may_block && !matches!(outcome, Some(Err(_))) {
+                dispatcher.round_trip.record(sent.elapsed());
+            }
             match outcome {
                 Some(Ok(peeked)) if part.peek_spec.is_some() && peeked.allowed => {
                     results.deferred.push((part, Some(peeked)))
@@ -217,7 +230,7 @@ impl<'a> ShardResults<'a> {
                 }
             }
         }
-        results.deferred.sort_by_key(|(_, peeked)| peeked.is_none());
+        results.deferred.sort_by_key(|(part, peeked)| (peeked.is_none(), part.may_block));
         results
     }
 
@@ -294,7 +307,7 @@ impl<'a> ShardResults<'a> {
         Ok(whole)
     }
 
-    /// Finishes every deferred or failed part. Once a part is denied, no more leaky-bucket slots are taken.
+    /// Finishes every deferred or failed part. Once a part is denied, those that were only peeked at are not charged.
     async fn finish_parts(
         &mut self,
         dispatcher: &Arc<Dispatcher>,
@@ -304,9 +317,14 @@ impl<'a> ShardResults<'a> {
         self.apply_fallback(dispatcher, options)?;
         for (mut part, peeked) in std::mem::take(&mut self.deferred) {
             let outcome = match peeked {
-                _ if self.takes_slot(&part) => part.charge_after_peek(dispatcher, deadline).await,
+                _ if self.should_charge(&part) => part.charge_after_peek(dispatcher, deadline).await,
                 Some(peeked) => Ok(peeked),
-                None => part.outcome().await,
+                None => match part.outcome().await {
+                    Ok(peeked) if part.peek_spec.is_some() && dispatcher.would_block(&peeked) => {
+                        part.charge_after_peek(dispatcher, deadline).await
+                    }
+                    outcome => outcome,
+                },
             };
             self.add(part.spec, outcome);
             self.apply_fallback(dispatcher, options)?;
@@ -314,7 +332,7 @@ impl<'a> ShardResults<'a> {
         Ok(())
     }
 
-    fn takes_slot(&self, part: &ShardCheck<'_>) -> bool {
+    fn should_charge(&self, part: &ShardCheck<'_>) -> bool {
         if quorate_core::planted!(LeakyChargedAfterDenial) {
             return part.peek_spec.is_some();
         }

@@ -140,6 +140,9 @@ impl HeldPermits {
 
     /// Releases the permits, and returns the number of them that still counted.
     pub(crate) async fn release(mut self, deadline: Option<Duration>) -> Result<usize, Error> {
+        if self.dispatcher.operation_outage(self.keys.iter().map(|key| &**key), deadline).is_some() {
+            return self.release_or_detach().await;
+        }
         let (result, released) = oneshot::channel();
         self.stop(self.dispatcher.operation_deadline(deadline), Some(result));
         released.await.unwrap_or_else(|_| Err(Error::closed()))

@@ -39,6 +39,8 @@ pub(super) struct Request {
     reserve: Option<Micros>,
     /// Whether dropping the request gives its attempt up.
     gives_up: bool,
+    /// The wait of a reservation whose caller has not chosen one.
+    default_wait: Option<Duration>,
 }
 
 impl Request {
@@ -48,6 +50,7 @@ impl Request {
             let timeout = deadline.saturating_duration_since(Instant::now());
             let mut unary = self.dispatcher.unary(Some(timeout)).with_id(&self.id);
             unary.late.clone_from(&late);
+            unary.default_wait = self.default_wait;
             let is_needed_again = self.id.attempt.is_some() || self.id.charges_if_refunded || self.id.skips_denials;
             let call = if is_needed_again { self.call.clone() } else { std::mem::take(&mut self.call) };
             let result = match self.reserve {
@@ -145,8 +148,16 @@ impl Dispatcher {
         if quorate_core::planted!(RefusedCallSentLater) {
             gives_up = false;
         }
-        let mut request =
-            Request { dispatcher: Arc::clone(self), id: id.clone(), call, reserve: options.reserve, gives_up };
+        let fails_in_outage = options.reserve.is_some() && !obeys_breaker && !spec.always_waits;
+        let default_wait = fails_in_outage.then_some(default_timeout);
+        let mut request = Request {
+            dispatcher: Arc::clone(self),
+            id: id.clone(),
+            call,
+            reserve: options.reserve,
+            gives_up,
+            default_wait,
+        };
         if refunds_if_late && !gives_up {
             let run = self.run_and_refund_if_late(request, id, deadline, |result| finish(spec, result));
             let mut decision = Box::pin(run).await?;

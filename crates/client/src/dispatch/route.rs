@@ -45,6 +45,11 @@ impl Dispatcher {
         })
     }
 
+    /// Returns whether the policy called `name` has `block_for` and is not disabled.
+    pub(super) fn can_block(&self, name: &str) -> bool {
+        self.has_property(name, Property::Blocking) && self.with_policy(name, |it| it.mode) != Some(Mode::Disabled)
+    }
+
     pub(super) fn is_token_bucket(&self, policy: PolicyId) -> bool {
         self.policy_is(policy, |it| matches!(it.algorithm, AlgorithmDef::TokenBucket { .. }))
     }

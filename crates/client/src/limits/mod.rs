@@ -179,6 +179,7 @@ impl Limits {
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.unary.deadline = deadline.min(caps::LIMITS_TIMEOUT_MAX);
+        self.unary.default_wait = None;
         self
     }
 

@@ -37,7 +37,7 @@
 //! The engine owns the [`Breaker`]. Callers read the [`BreakerGate`], which costs one atomic load.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use quorate_core::ShardId;
@@ -157,11 +157,32 @@ pub(crate) struct BreakerGate {
     open: AtomicBool,
     /// The error that checks are rejected with while the breaker is open.
     why: RwLock<Option<Error>>,
+    silence: Mutex<Silence>,
+}
+
+/// The evidence for a [long outage](crate::dispatch::outage).
+#[derive(Debug, Default)]
+struct Silence {
+    /// The time since which the shard has answered nothing, not even late, while the breaker is open.
+    since: Option<Instant>,
+    /// The deadline of the latest peek in a frame that stands for waiting unary calls.
+    watched_until: Option<Instant>,
+    /// The deadline of the latest unary peek.
+    probed_until: Option<Instant>,
+}
+
+/// Sets `slot` to `until`, unless it holds a time in the future. Returns whether it has.
+fn claim(slot: &mut Option<Instant>, until: Instant) -> bool {
+    let is_free = slot.is_none_or(|taken| taken <= Instant::now());
+    if is_free {
+        *slot = Some(until);
+    }
+    is_free
 }
 
 impl BreakerGate {
     pub(crate) fn new(shard: ShardId) -> BreakerGate {
-        BreakerGate { shard, open: AtomicBool::new(false), why: RwLock::new(None) }
+        BreakerGate { shard, open: AtomicBool::new(false), why: RwLock::new(None), silence: Mutex::default() }
     }
 
     /// Returns the error to reject a check with if the breaker is open, and `None` if it is closed.
@@ -170,6 +191,44 @@ impl BreakerGate {
             return None;
         }
         self.why.read().unwrap_or_else(PoisonError::into_inner).as_ref().map(Error::duplicate)
+    }
+
+    /// Like [`error`](Self::error), but only if the shard has been silent for about `wait`.
+    pub(crate) fn error_after(&self, wait: Duration) -> Option<Error> {
+        let error = self.error()?;
+        // The silence is noticed a little after the first call has started to wait.
+        (self.silence().since?.elapsed() >= wait - wait / 8).then_some(error)
+    }
+
+    /// Records that the shard has answered nothing from `since` on.
+    pub(crate) fn start_silence(&self, since: Instant) {
+        self.silence().since = Some(since);
+    }
+
+    /// Records that the shard answers calls, although frames may not reach it.
+    pub(crate) fn end_silence(&self) {
+        if self.open.load(Ordering::Acquire) {
+            self.silence().since = None;
+        }
+    }
+
+    /// Returns whether the caller should send a peek that waits `until` then. An open breaker has its own probes.
+    pub(crate) fn start_watch(&self, until: Instant) -> bool {
+        let mut silence = self.silence();
+        if self.open.load(Ordering::Acquire) {
+            silence.since.get_or_insert_with(Instant::now);
+            return false;
+        }
+        claim(&mut silence.watched_until, until)
+    }
+
+    /// Returns whether the caller should send a unary peek that waits `until` then.
+    pub(crate) fn start_probe(&self, until: Instant) -> bool {
+        claim(&mut self.silence().probed_until, until)
+    }
+
+    fn silence(&self) -> MutexGuard<'_, Silence> {
+        self.silence.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn set_open(&self, why: Error) {

@@ -432,7 +432,8 @@ async fn one_long_timeout_opens_the_breakers_of_all_shards_on_the_silent_nodes()
         sleep(Duration::from_secs(1)).await;
         cluster.release();
     };
-    let (adjusted, ()) = tokio::join!(client.adjust("p", "waits", 1).into_future(), release);
+    let adjust = client.adjust("p", "waits", 1).deadline(Duration::from_secs(3));
+    let (adjusted, ()) = tokio::join!(adjust.into_future(), release);
     assert_eq!(adjusted.unwrap().used, 1);
     sleep(Duration::from_secs(2)).await;
     for key in (0..20).map(|number| number.to_string()) {

@@ -89,7 +89,7 @@ async fn rollback_of_a_check_or_a_fixed_part_returns_the_refill() {
 #[tokio::test(start_paused = true)]
 async fn denial_after_a_precheck_starts_the_next_block() {
     let service = Service::start().await;
-    assert_eq!(service.check("login", 2).await, (false, 2));
+    assert_eq!(service.check("login", 2).await, (false, 3), "a peek, the check that blocks, and the rollback");
     assert_eq!(service.check("login", 1).await, (false, 1), "the peek of a blocked key is the answer");
     assert_eq!(service.check("login", 2).await, (false, 1));
     sleep(Duration::from_secs(11)).await;
@@ -157,4 +157,24 @@ async fn call_peeks_first_only_if_its_own_deadline_allows_two_round_trips() {
             assert_eq!(start.elapsed(), ROUND_TRIP * round_trips, "{case}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn limit_with_block_for_is_charged_last_only_if_two_round_trips_fit() {
+    let service = Service::start().await;
+    let round_trips = async |round_trip: Duration| {
+        service.cluster.set_slow(round_trip);
+        service.client.reset("login", &service.user).await.unwrap();
+        let start = Instant::now();
+        let allowed = service.client.check_all(service.limits("login", 1)).await.is_ok_and(|it| it.allowed);
+        allowed.then(|| start.elapsed().as_millis() / round_trip.as_millis())
+    };
+    assert_eq!(round_trips(ROUND_TRIP).await, Some(2));
+    sleep(Duration::from_secs(11)).await;
+    assert_eq!(round_trips(ROUND_TRIP * 3).await, None, "this call finds out that the cluster is far away");
+    for _ in 0..3 {
+        assert_eq!(round_trips(ROUND_TRIP * 3).await, Some(1));
+    }
+    assert_eq!(round_trips(ROUND_TRIP).await, Some(1));
+    assert_eq!(round_trips(ROUND_TRIP).await, Some(2));
 }

@@ -279,7 +279,7 @@ impl Unary {
 
     /// The box keeps this large future out of the checks that a frame decides, and out of other crates.
     #[inline(never)]
-    fn exchange(
+    pub(super) fn exchange(
         &self,
         idempotency: Idempotency,
         timeout: Duration,
@@ -297,10 +297,23 @@ impl Unary {
                 _ => (self.deadline / 2).max(caps::LIMITS_ATTEMPT_TIMEOUT_MIN),
             };
             let route = self.dispatcher.as_deref().map(|dispatcher| Route::new(dispatcher, method.as_ref()));
+            if let (Some(route), Some(method)) = (&route, &method)
+                && let Some(error) = self.fail_in_outage(route, method)
+            {
+                return Err(error);
+            }
+            let watch = self.watch(method.as_ref());
             let failures = Failures { failover, errors: BTreeMap::new(), transient: None, is_unsupported: false };
             let mut attempts =
                 PooledAttempts { unary: self, route, method, authorization, attempt_timeout, round: None, failures };
-            let result = fail_over(&mut attempts).await?;
+            let result = tokio::select! {
+                biased;
+                result = fail_over(&mut attempts) => result?,
+                never = watch => never,
+            };
+            if let Some(route) = &attempts.route {
+                route.record_answer();
+            }
             self.replayed.store(result.replayed, Ordering::Relaxed);
             self.connections.has_request_ids.fetch_or(result.request_ids, Ordering::Relaxed);
             Ok(result)

@@ -1,12 +1,13 @@
 //! The calls that frames cannot carry: those with a handle or an idempotency key, and most of those with a request ID.
 //!
 //! A node stores their answers in the shards, so any node can serve a repeat. `charge` gives a call its identity, `route`
-//! finds its leader, `call` fails over, and `batch` shares requests between calls.
+//! finds its leader, `call` fails over unless there is a long `outage`, and `batch` shares requests between calls.
 
 mod batch;
 mod call;
 mod charge;
 mod connections;
+mod outage;
 mod results;
 mod route;
 mod status;
@@ -56,13 +57,21 @@ pub(crate) struct Unary {
     /// Set if the call goes on without its caller, so that a late grant can be refunded.
     pub(super) late: Option<Late>,
     pub(crate) deadline: Duration,
+    /// The call's whole wait, if the caller has not chosen it. The call then fails at once in a longer outage.
+    pub(crate) default_wait: Option<Duration>,
 }
 
 impl Dispatcher {
     /// Returns a unary call of this client. The default `timeout` outlasts the election of a leader.
     pub(crate) fn unary(self: &Arc<Self>, timeout: Option<Duration>) -> Unary {
         let deadline = timeout.unwrap_or(self.deadline.max(caps::LIMITS_TIMEOUT)).min(caps::LIMITS_TIMEOUT_MAX);
-        Unary { dispatcher: Some(Arc::clone(self)), deadline, ..Unary::new(Arc::clone(&self.connections)) }
+        let default_wait = timeout.is_none().then_some(deadline);
+        Unary {
+            dispatcher: Some(Arc::clone(self)),
+            deadline,
+            default_wait,
+            ..Unary::new(Arc::clone(&self.connections))
+        }
     }
 }
 
@@ -83,6 +92,7 @@ impl Unary {
             attempt: None,
             late: None,
             deadline: caps::LIMITS_TIMEOUT,
+            default_wait: None,
         }
     }
 

@@ -88,6 +88,16 @@ impl<'a> Route<'a> {
         Route { dispatcher, keys, changes_denials }
     }
 
+    /// Returns the call's keys, if they are known.
+    pub(super) fn keys(&self) -> Option<impl Iterator<Item = &[u8]>> {
+        Some(self.keys.as_deref()?.iter().map(String::as_bytes))
+    }
+
+    /// Records that the cluster has answered the call.
+    pub(super) fn record_answer(&self) {
+        self.dispatcher.record_unary_answer(self.keys().into_iter().flatten());
+    }
+
     /// Returns the nodes in the order in which to try them.
     pub(super) fn round(&self, pool: &Pool) -> Vec<Arc<Peer>> {
         let routes = self.dispatcher.engine.routes.load();

@@ -419,6 +419,9 @@ impl ShardSender {
     /// Reports the response to `attempt` to the circuit breaker. Only a timely response counts toward closing it.
     fn record_response(&mut self, attempt: Attempt, ctx: &mut SendContext<'_>) {
         self.waiting_since = None;
+        if self.breaker.is_open() {
+            self.queue.gate.start_silence(ctx.now);
+        }
         let latency = ctx.now.saturating_duration_since(attempt.at);
         if self.breaker.record_response(latency, ctx.slow_call_threshold, ctx.now) {
             if quorate_core::planted!(BreakerStaysOpen) {

@@ -12,6 +12,7 @@ use crate::queue::breaker::Breaker;
 pub(crate) struct Outage {
     replicas: Vec<NodeId>,
     cause: Option<LastFailure>,
+    since: Instant,
 }
 
 impl ShardSender {
@@ -20,9 +21,10 @@ impl ShardSender {
         let (now, threshold) = (ctx.now, ctx.slow_call_threshold);
         let is_outage = self.has_outage(ctx);
         if self.breaker.record_timeouts(count, threshold, now) || (is_outage && self.breaker.open(now)) {
-            self.fail_fast(self.last_failure.as_ref());
+            let since = self.waiting_since.unwrap_or(now);
+            self.fail_fast(self.last_failure.as_ref(), since);
             self.new_outage =
-                is_outage.then(|| Outage { replicas: self.replicas.clone(), cause: self.last_failure.clone() });
+                is_outage.then(|| Outage { replicas: self.replicas.clone(), cause: self.last_failure.clone(), since });
         }
     }
 
@@ -39,8 +41,9 @@ impl ShardSender {
         }
     }
 
-    /// Tells callers that the breaker has opened, and why.
-    fn fail_fast(&self, cause: Option<&LastFailure>) {
+    /// Tells callers that the breaker has opened, why, and since when the shard has been silent.
+    fn fail_fast(&self, cause: Option<&LastFailure>, since: Instant) {
+        self.queue.gate.start_silence(since);
         self.queue.gate.set_open(breaker_open(self.shard, cause));
     }
 
@@ -65,7 +68,7 @@ impl ShardSender {
     /// Opens the breaker if the shard has only nodes that `outage` has shown to be silent.
     pub(crate) fn share_outage(&mut self, outage: &Outage, ctx: &SendContext<'_>) {
         if self.replicas.iter().all(|node| outage.replicas.contains(node)) && self.breaker.open(ctx.now) {
-            self.fail_fast(outage.cause.as_ref());
+            self.fail_fast(outage.cause.as_ref(), outage.since);
         }
     }
 }

@@ -22,13 +22,15 @@
 //! charged, and later rounds ask it for nothing.
 //!
 //! As in the client, the check is not atomic: until its refund, a charge can cause other checks to be denied. A leaky
-//! bucket can only release the last slot of its queue, so such a part is first peeked at, and charged last.
+//! bucket can only release the last slot of its queue, and units in flight could start a block. So a part with either is
+//! *deferred*: it is first peeked at, and charged last. An earlier attempt may have deferred other parts, under another policy or
+//! release, so a repeat looks up the charge of each part that it defers.
 
 use std::sync::Arc;
 
 use futures::future::{join, join_all, try_join_all};
 use quorate_client::task;
-use quorate_core::{IdempotencyKey, Micros};
+use quorate_core::{IdempotencyKey, Micros, ShardVersion};
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::{trailers, v1};
 use tokio::sync::oneshot;
@@ -200,8 +202,8 @@ impl Round {
         let denials = Denials { skip: self.scope.home.is_none(), provisional: false };
         let first_steps = self.check.parts.iter().map(|part| async move {
             let denials = Denials { provisional: self.call.has_request_ids(), ..denials };
-            let outcome = if part.takes_slot() {
-                self.peek(part, self.retry_safety(Step::Peek, part), denials).await
+            let outcome = if part.is_deferred() {
+                Box::pin(self.start_deferred(part, denials)).await
             } else {
                 self.execute(part, denials).await
             };
@@ -215,7 +217,7 @@ impl Round {
         let (mut outcomes, refusals): (Vec<_>, Vec<_>) = join_all(first_steps).await.into_iter().unzip();
         let mut peeked: Vec<usize> =
             (0..outcomes.len()).filter(|at| matches!(outcomes[*at], Outcome::Peeked(_))).collect();
-        peeked.sort_by_key(|at| outcomes[*at].is_allowed());
+        peeked.sort_by_key(|at| (outcomes[*at].is_allowed(), self.check.parts[*at].may_block()));
         for at in peeked {
             // A peek only sets the order. The denial that counts, and that starts a block, is that of the check itself.
             if !outcomes[at].is_allowed() || outcomes.iter().all(Outcome::is_allowed) {
@@ -229,6 +231,29 @@ impl Round {
             }
         }
         outcomes
+    }
+
+    /// Peeks at a deferred part. Executes it if the peek denies, or if an earlier attempt has done so.
+    async fn start_deferred(&self, part: &Part, denials: Denials) -> Outcome {
+        // Only a repeat needs the peek's record.
+        let safety =
+            if self.scope.home.is_some() { self.retry_safety(Step::Peek, part) } else { RetrySafety::Idempotent };
+        match join(self.peek(part, safety, denials), self.was_executed(part)).await {
+            (_, Err(status)) => Outcome::Failed(status),
+            (_, Ok(true)) => self.execute(part, denials).await,
+            (Outcome::Peeked(peeked), _) if !peeked.answer.allowed => self.execute(part, denials).await,
+            (peeked, _) => peeked,
+        }
+    }
+
+    /// Returns whether an earlier attempt has stored the decision on `part` in this round.
+    async fn was_executed(&self, part: &Part) -> Result<bool, Status> {
+        if !self.scope.is_repeat || self.call.state.cluster_version < ShardVersion::SHARES.get() {
+            return Ok(false);
+        }
+        let record = self.scope.record(Step::Execute, self.number, part.shard);
+        let found = self.call.send(part.hash, Outgoing::look_up(record)).await;
+        Ok(found.map_err(|status| charged(status, false))?.replayed)
     }
 
     async fn peek(&self, part: &Part, safety: RetrySafety, denials: Denials) -> Outcome {
@@ -289,7 +314,7 @@ impl Round {
             let step = match outcome {
                 _ if outcome.decided().is_none_or(|part| part.replayed || !part.answer.allowed) => continue,
                 Outcome::Decided(_) => Step::Execute,
-                _ if part.takes_slot() => Step::Peek,
+                _ if part.is_deferred() && self.scope.home.is_some() => Step::Peek,
                 _ => continue,
             };
             records.push((part.hash, self.scope.record(step, self.number, part.shard)));

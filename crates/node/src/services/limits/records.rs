@@ -73,6 +73,8 @@ pub(super) struct Scope {
     pub(super) layout: u32,
     /// The state of the key's claim.
     pub(super) claimed: RecordState,
+    /// Whether an earlier call has made the claim, and so may have executed steps.
+    pub(super) is_repeat: bool,
 }
 
 /// The way to send a call's only command.
@@ -111,6 +113,7 @@ impl Scope {
             claim: None,
             layout,
             claimed: RecordState::default(),
+            is_repeat: false,
         }
     }
 
@@ -209,7 +212,7 @@ impl ServiceCall {
         let claim = Outgoing::claim(record).reserving(has_verdict.then_some(ttl)).with_denials(denials);
         // A claim charges nothing, but its attempt would keep another's grant from being refunded.
         let unclaimed = |status| if key.attempt.is_some() { status } else { charged(status, false) };
-        let Executed { receipt, mut layout, claim_until, record: claimed, .. } =
+        let Executed { receipt, mut layout, claim_until, record: claimed, replayed, .. } =
             self.send(home, claim.with_attempt(key.hold())).await.map_err(unclaimed)?;
         // A repeat may ask for another time than the first call did.
         let ttl = claim_until.map_or(ttl, |until| with_grace(until.0 - receipt.stamp.0));
@@ -220,6 +223,7 @@ impl ServiceCall {
         Ok(Scope {
             layout,
             claimed,
+            is_repeat: replayed,
             seed: self.mac("scope", &record.id, &receipt_to_wire(&receipt).encode_to_vec()),
             until: receipt.stamp.saturating_add(ttl),
             ttl,

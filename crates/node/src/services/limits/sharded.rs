@@ -3,6 +3,7 @@
 use quorate_client::{CheckSpec, Limit, limit};
 use quorate_core::{
     AlgorithmDef, Answer, Cost, Decision, Fingerprint, LimitAnswer, Micros, Mode, PolicyDef, PolicyId, ShardId,
+    ShardVersion,
 };
 use quorate_proto::convert::{FramePacker, LimitRef, mark_to_wire, receipt_to_wire};
 use quorate_proto::v1::record_options::Attempt;
@@ -73,6 +74,8 @@ pub(super) struct RoutedLimit {
     pub(super) is_concurrency: bool,
     /// Whether a grant takes a slot in a leaky bucket's queue, which a refund may fail to free.
     pub(super) takes_slot: bool,
+    /// Whether a grant's units can make a later check start a block, which no refund ends.
+    pub(super) may_block: bool,
     /// Whether a recorded total has kept the charge of a round that was rolled back.
     pub(super) is_kept: bool,
     policy: PolicyId,
@@ -99,8 +102,13 @@ impl RoutedLimit {
 }
 
 impl Part {
-    pub(super) fn takes_slot(&self) -> bool {
-        self.limits.iter().any(|limit| limit.takes_slot)
+    /// Returns whether a refund might not undo a grant's effects, so that the part is charged only after the others.
+    pub(super) fn is_deferred(&self) -> bool {
+        self.limits.iter().any(|limit| limit.takes_slot || limit.may_block)
+    }
+
+    pub(super) fn may_block(&self) -> bool {
+        self.limits.iter().any(|limit| limit.may_block)
     }
 
     /// Returns each limit that `decided` reports, with its answer.
@@ -177,6 +185,8 @@ impl ServiceCall {
             let mut limit = resolve(&self.state, order, limit);
             limit.takes_slot &=
                 missing_policy.is_none() && (limit.request.fixed || matches!(kind, ChargeKind::Check { .. }));
+            // An older cluster cannot look up whether an earlier attempt has charged a deferred part.
+            limit.may_block &= missing_policy.is_none() && self.state.cluster_version >= ShardVersion::SHARES.get();
             limit
         });
         let layout = self.state.layout();
@@ -306,12 +316,14 @@ fn resolve(state: &ControlState, order: usize, limit: &v1::CallerLimit) -> Route
     let found = policy_named(state, &limit.policy).ok();
     let policy = found.map_or(NO_POLICY, |policy| policy.id);
     let is_leaky = |policy: &PolicyDef| matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. });
+    let charged = found.filter(|policy| policy.mode != Mode::Disabled && limit.cost() > 0);
     RoutedLimit {
         order,
         request: limit.clone(),
         is_kept: false,
         is_concurrency: found.is_some_and(|policy| policy.algorithm.is_concurrency()),
-        takes_slot: found.is_some_and(|policy| is_leaky(policy) && policy.mode != Mode::Disabled) && limit.cost() > 0,
+        takes_slot: charged.is_some_and(is_leaky),
+        may_block: charged.is_some_and(|policy| policy.block_for.is_some()),
         policy,
         fingerprint: Fingerprint::new(&state.ring_secret(), &state.table_secret(), policy, limit.key.as_bytes()),
     }

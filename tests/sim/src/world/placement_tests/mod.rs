@@ -1,6 +1,7 @@
 //! Tests that callers get the same whether their keys are on one shard or on several. They run real nodes and clients
 //! in simulated time, and look only at the answers.
 
+mod bursts;
 mod pairs;
 mod shared_bucket;
 

@@ -186,3 +186,56 @@ async fn denials_are_not_remembered_below_version_7() {
         assert_eq!(call.denied_keys().contains_any(hashes, now), version == 7);
     }
 }
+
+const LOGIN: &str = "[[policy]]\nname = 'login'\nalgorithm = 'sliding_log'\nlimit = 5\nwindow = '366d'\n";
+
+#[tokio::test(start_paused = true)]
+async fn repeat_refunds_a_part_that_was_charged_before_its_policy_got_block_for() {
+    let cluster = MemoryCluster::new();
+    cluster.apply_policies(LOGIN);
+    let [a, b] = cluster.keys();
+    let limits = [limit("bucket", &a, 101), limit("login", &b, 1)];
+    cluster.set_network(|_, command| match command.command {
+        Some(v1::node_command::Command::Refund(_)) => Delivery::Unreachable,
+        _ => PROMPT,
+    });
+    assert!(!is_allowed(&cluster.check(&limits, "k").await.unwrap()));
+    sleep(QUIET).await;
+    assert_eq!(cluster.used("login", &b), 1, "the rollback has failed");
+
+    cluster.apply_policies(&format!("{LOGIN}block_for = '1h'"));
+    cluster.set_network(|_, _| PROMPT);
+    assert!(!is_allowed(&cluster.check(&limits, "k").await.unwrap()));
+    assert_eq!(cluster.used("login", &b), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeat_of_a_denial_starts_no_block() {
+    let cluster = MemoryCluster::new();
+    cluster.apply_policies(&format!("{LOGIN}block_for = '1h'"));
+    let [a, b] = cluster.keys();
+    let limits = [limit("bucket", &a, 101), limit("login", &b, 1)];
+    let denied = cluster.check(&limits, "k").await.unwrap();
+    let granted = cluster.check(&[limit("login", &b, 5)], "").await.unwrap();
+    assert!(!is_allowed(&denied) && is_allowed(&granted));
+    assert_eq!(cluster.check(&limits, "k").await.unwrap(), denied);
+    assert!(is_allowed(&cluster.check(&[limit("login", &b, 0)], "").await.unwrap()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn block_starts_while_the_other_shard_is_silent() {
+    for key in ["", "k"] {
+        let cluster = MemoryCluster::new();
+        cluster.apply_policies(&format!("{LOGIN}block_for = '1h'"));
+        let [a, b] = cluster.keys();
+        assert!(is_allowed(&cluster.check(&[limit("login", &b, 5)], "").await.unwrap()));
+        cluster.set_network(|shard, command| match command.command {
+            Some(_) if shard == ShardId(1) => Delivery::Unreachable,
+            _ => PROMPT,
+        });
+        let denied = cluster.check(&[limit("bucket", &a, 1), limit("login", &b, 1)], key).await.unwrap();
+        let peeked = v1::LimitsCheckRequest { peek: true, ..request(&[limit("login", &b, 1)], "") };
+        assert!(!is_allowed(&denied));
+        assert_eq!(cluster.send(peeked).await.unwrap().decision.unwrap().limits[0].reason, "block");
+    }
+}

@@ -1,0 +1,99 @@
+//! Keeps calls with a default wait from piling up in a long outage.
+//!
+//! The default wait of an adjustment, a reservation or a correction outlasts an election, and so an open circuit breaker.
+//! Once a shard has been silent for that whole wait, such calls fail at once, and corrections go on in the background.
+//! The breaker's probes find the end of the outage. A call with its own deadline always waits.
+
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::Dispatcher;
+use crate::caps;
+use crate::error::Error;
+use crate::queue::breaker::BreakerGate;
+use crate::queue::routes::Routes;
+use crate::types::check_spec::{CheckSpec, Limit};
+
+fn gate<'r>(routes: &'r Routes, key: &[u8]) -> Option<&'r BreakerGate> {
+    Some(&routes.queue(routes.shard_of(key))?.gate)
+}
+
+impl Dispatcher {
+    /// Returns the error for a call on `keys`, if one of their shards has been silent for the call's whole `wait`.
+    pub(crate) fn outage_error<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>, wait: Duration) -> Option<Error> {
+        let routes = self.engine.routes.load();
+        let routes = routes.as_ref()?;
+        keys.into_iter().find_map(|key| gate(routes, key)?.error_after(wait))
+    }
+
+    /// Like [`outage_error`](Self::outage_error), for a call whose keys are unknown. All shards must be silent.
+    pub(super) fn total_outage_error(&self, wait: Duration) -> Option<Error> {
+        let routes = self.engine.routes.load();
+        let routes = routes.as_ref()?;
+        let mut error = None;
+        for shard in &routes.topology.shards {
+            error = Some(routes.queue(shard.id)?.gate.error_after(wait)?);
+        }
+        error
+    }
+
+    /// Like [`outage_error`](Self::outage_error), for a command in a frame. `timeout` is the caller's own, if any.
+    pub(crate) fn operation_outage<'k>(
+        &self,
+        keys: impl IntoIterator<Item = &'k [u8]>,
+        timeout: Option<Duration>,
+    ) -> Option<Error> {
+        if timeout.is_some() { None } else { self.outage_error(keys, self.operation_timeout()) }
+    }
+
+    /// Runs `correction` to its end. In an `outage`, the caller gets that error, unless the result needs no waiting.
+    pub(crate) async fn complete_correction<T: 'static>(
+        &self,
+        correction: BoxFuture<'static, Result<T, Error>>,
+        outage: Option<Error>,
+    ) -> Result<T, Error> {
+        let correction = self.background_refunds.complete(correction);
+        match outage {
+            None => correction.await,
+            Some(outage) => correction.now_or_never().unwrap_or_else(|| Err(goes_on(outage))),
+        }
+    }
+
+    /// Shows the circuit breakers, which see only frames, that a unary call on `limits` is waiting.
+    pub(super) fn watch<'a>(&self, limits: impl Iterator<Item = Limit<'a>>) {
+        let routes = self.engine.routes.load();
+        let Some(routes) = routes.as_ref() else { return };
+        // One peek that waits this long opens the breaker.
+        let wait = caps::BREAKER_OUTAGE.max(self.engine.slow_call_threshold.get()) + caps::BREAKER_WINDOW;
+        let deadline = Instant::now() + wait;
+        for limit in limits {
+            if gate(routes, limit.key.as_bytes()).is_some_and(|gate| gate.start_watch(deadline))
+                && let Ok(outcome) = self.submit(&mut CheckSpec::from(limit).peek(), deadline)
+            {
+                self.connections.pool.runtime.spawn(outcome.map(drop));
+            }
+        }
+    }
+
+    /// Returns whether a unary peek should test if the shard of `key` is silent only to frames. One does so per `wait`.
+    pub(super) fn start_unary_probe(&self, key: &[u8], wait: Duration) -> bool {
+        let routes = self.engine.routes.load();
+        routes.as_ref().and_then(|routes| gate(routes, key)).is_some_and(|gate| gate.start_probe(Instant::now() + wait))
+    }
+
+    /// Records that the shards of `keys` have answered a unary call.
+    pub(super) fn record_unary_answer<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
+        if let Some(routes) = self.engine.routes.load().as_ref() {
+            keys.into_iter().filter_map(|key| gate(routes, key)).for_each(BreakerGate::end_silence);
+        }
+    }
+}
+
+/// Returns the error of a correction that is not awaited because of `outage`.
+pub(super) fn goes_on(outage: Error) -> Error {
+    let text = "the cluster has been unavailable for some time, so the call goes on in the background";
+    Error::new(outage.kind(), text).charged(true).caused_by(outage)
+}
