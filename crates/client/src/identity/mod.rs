@@ -68,6 +68,7 @@ pub use combine::{Normalized, OrElse, Tagged};
 pub use headers::{ApiKey, FromExtension, Header};
 /// A request without its body. Keys and costs are derived from it.
 pub use http::request::Parts;
+pub(crate) use peer::NO_PEER_ADVICE;
 pub use peer::Peer;
 pub use signed::{SignedHeader, SigningKeys};
 pub use text::bound_key;

@@ -30,7 +30,7 @@ pub(super) fn peer(extensions: &Extensions) -> Option<IpAddr> {
 }
 
 /// The advice to log if the server provides no peer address in a supported form.
-pub(super) const NO_PEER_ADVICE: &str = "the peer address of its connection is not known: serve axum 0.8 with \
+pub(crate) const NO_PEER_ADVICE: &str = "the peer address of its connection is not known: serve axum 0.8 with \
                                  into_make_service_with_connect_info::<SocketAddr>(), and build quorate-client with the \
                                  feature axum; with tonic 0.14, build it with the feature tonic; for any other server, \
                                  insert identity::Peer into the request's extensions";

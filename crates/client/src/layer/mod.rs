@@ -40,7 +40,8 @@
 //!
 //! Use one layer per route or group of routes, each with its own policy. Nested layers make independent checks: if an
 //! inner layer denies, the outer layer's charge is not refunded. To charge several limits together or not at all, add
-//! them to one layer with [`also`](RateLimitLayer::also).
+//! them to one layer with [`also`](RateLimitLayer::also). Put that layer behind your authentication, and an
+//! [`if_unchecked`](RateLimitLayer::if_unchecked) layer before it.
 //!
 //! On a tonic server, `named_layer` applies a layer to a single service:
 //!
@@ -58,6 +59,8 @@ mod decided;
 mod dialect;
 #[cfg(feature = "tonic")]
 mod grpc;
+mod if_unchecked;
+mod late_key;
 mod missing_key;
 mod rejection;
 mod responder;
@@ -79,6 +82,7 @@ pub use body::ResponseBody;
 pub use cost::RequestCost;
 pub use decided::Decided;
 pub use dialect::Dialect;
+pub use if_unchecked::{IfUnchecked, IfUncheckedLayer};
 pub use missing_key::MissingKey;
 pub use responder::Responder;
 pub use responses::{Denied, NoDecision, service_unavailable, too_many_requests};
@@ -142,7 +146,7 @@ impl RateLimitLayer {
     /// ```
     #[must_use]
     pub fn key(self, key: impl Identify) -> Self {
-        self.with(|rules| rules.first.key = Arc::new(key))
+        self.with(|rules| (rules.first.key, rules.first.late_key) = (Arc::new(key), Arc::default()))
     }
 
     /// Chooses the policy for each request, for example by the customer's plan. If `choose` returns `None`, the policy
@@ -195,7 +199,21 @@ impl RateLimitLayer {
     /// ```
     #[must_use]
     pub fn leave(self, floor: impl Fn(&Parts) -> Floor + Send + Sync + 'static) -> Self {
-        self.with(|rules| rules.others.last_mut().unwrap_or(&mut rules.first).floor = Some(Arc::new(floor)))
+        self.with(|rules| rules.last_mut().floor = Some(Arc::new(floor)))
+    }
+
+    /// Applies the limit that was added last only to the requests for which `applies` returns `true`. This makes a route's own
+    /// limit part of the request's one check, so that a request that it denies costs the other limits nothing.
+    ///
+    /// ```
+    /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
+    /// use quorate_client::identity::ClientIp;
+    /// let layer = layer.also("search", ClientIp::peer()).only_if(|request| request.uri.path() == "/search");
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn only_if(self, applies: impl Fn(&Parts) -> bool + Send + Sync + 'static) -> Self {
+        self.with(|rules| rules.last_mut().only_if = Some(Arc::new(applies)))
     }
 
     /// Charges the requests for which `id` returns the same [`RequestId`] only once. A request for which it returns `None`
@@ -393,6 +411,24 @@ impl RateLimitLayer {
     #[must_use]
     pub fn deadline(self, deadline: Duration) -> Self {
         self.with(|rules| rules.set_deadline(deadline))
+    }
+
+    /// Turns this layer into one that checks only the requests that no inner layer has checked or skipped. Put it outside your
+    /// authentication, with a limit per address, so that wrong credentials and unknown paths are limited too.
+    ///
+    /// The check is made once the service has responded. A rejection replaces a status from 300 to 499, a refusal in gRPC, and
+    /// a success of `GET` or `HEAD`. Any other response is kept, because its work may be done. A CORS preflight that
+    /// succeeds is not charged.
+    ///
+    /// ```
+    /// # fn f(client: quorate_client::Client) {
+    /// use quorate_client::layer::RateLimitLayer;
+    /// let refused = RateLimitLayer::new(client, "per-address").skip(|it| it.uri.path() == "/health").if_unchecked();
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn if_unchecked(self) -> IfUncheckedLayer {
+        IfUncheckedLayer::new(self)
     }
 
     fn with(mut self, change: impl FnOnce(&mut Rules)) -> Self {

@@ -11,6 +11,8 @@ use tokio::time::Instant;
 use super::cost::RequestCost;
 use super::decided::Decided;
 use super::dialect::{Dialect, add_headers};
+use super::if_unchecked::mark_checked;
+use super::late_key::LateKey;
 use super::missing_key::MissingKey;
 use super::responses::{self, Denied, NoDecision};
 use super::windows;
@@ -20,7 +22,7 @@ use crate::dispatch::auto_refund::RefundGuard;
 use crate::dispatch::permits::{HeldPermits, Stopwatch};
 use crate::dispatch::response_timeout;
 use crate::error::{Error, ErrorKind};
-use crate::identity::{Identify, Parts, bound_key};
+use crate::identity::{Identify, NO_PEER_ADVICE, Parts, bound_key};
 use crate::local::fallback::{Fallback, fail_open_decision};
 use crate::telemetry::log_sampler::LogSampler;
 use crate::transport::wall;
@@ -31,7 +33,7 @@ use crate::types::request::RequestId;
 /// The cause recorded in the placeholder decision if a limit in shadow mode finds no key.
 const NO_KEY: &str = "the request has no rate limit key, so no limit was checked";
 
-type Skip = dyn Fn(&Parts) -> bool + Send + Sync;
+type Predicate = dyn Fn(&Parts) -> bool + Send + Sync;
 type ChoosePolicy = dyn Fn(&Parts) -> Option<Arc<str>> + Send + Sync;
 type ChooseLimit = dyn Fn(&Parts) -> Option<u64> + Send + Sync;
 type ChooseFloor = dyn Fn(&Parts) -> Floor + Send + Sync;
@@ -51,18 +53,29 @@ pub(super) struct Rule {
     pub(super) limit: Option<Arc<ChooseLimit>>,
     /// Returns the floor for a request.
     pub(super) floor: Option<Arc<ChooseFloor>>,
+    /// Returns whether the limit applies to a request.
+    pub(super) only_if: Option<Arc<Predicate>>,
+    pub(super) late_key: Arc<LateKey>,
 }
 
 impl Rule {
     pub(super) fn new(policy: impl Into<Arc<str>>, key: impl Identify) -> Rule {
-        Rule { policy: policy.into(), key: Arc::new(key), cost: None, limit: None, floor: None }
+        Rule {
+            policy: policy.into(),
+            key: Arc::new(key),
+            cost: None,
+            limit: None,
+            floor: None,
+            only_if: None,
+            late_key: Arc::default(),
+        }
     }
 }
 
 #[derive(Clone)]
 pub(super) struct Rules {
     client: Client,
-    pub(super) skips: Vec<Arc<Skip>>,
+    pub(super) skips: Vec<Arc<Predicate>>,
     pub(super) first: Rule,
     /// Returns the policy that replaces that of `first` for a request.
     pub(super) choose_policy: Option<Arc<ChoosePolicy>>,
@@ -149,9 +162,19 @@ impl Rules {
         std::iter::once((first, &self.first)).chain(self.others.iter().map(|rule| (&*rule.policy, rule)))
     }
 
+    /// Returns the limit that was added last.
+    pub(super) fn last_mut(&mut self) -> &mut Rule {
+        self.others.last_mut().unwrap_or(&mut self.first)
+    }
+
+    pub(super) fn is_skipped(&self, request: &Parts) -> bool {
+        self.skips.iter().any(|skip| skip(request))
+    }
+
     /// Checks all limits that apply to the request.
     pub(super) async fn check_request(&self, request: &Parts) -> Verdict {
-        if self.skips.iter().any(|skip| skip(request)) {
+        if self.is_skipped(request) {
+            mark_checked(request);
             return pass_skipped(request);
         }
         let chosen = self.choose_policy.as_ref().and_then(|choose| choose(request));
@@ -159,6 +182,9 @@ impl Rules {
         let mut spec = CheckSpec { shadow: self.shadow, ..CheckSpec::default() };
         let mut is_shadowed = false;
         for (policy, rule) in self.named(first) {
+            if rule.only_if.as_ref().is_some_and(|applies| !applies(request)) {
+                continue;
+            }
             match self.limit(policy, rule, request) {
                 Some(limit) => spec.limits.push(limit),
                 None if self.missing == MissingKey::Skip && !rule.key.is_ambiguous(request) => {}
@@ -171,6 +197,7 @@ impl Rules {
         }
         let mut check = Check::new(&self.client.dispatcher, spec);
         if !self.shadow {
+            mark_checked(request);
             check = check.refund_if_late();
         }
         if let Some(id) = self.request_id.as_ref().and_then(|choose| choose(request)) {
@@ -194,8 +221,9 @@ impl Rules {
     /// Returns the limit to check for `rule`, or `None` if the request has no usable key.
     fn limit<'a>(&self, policy: &'a str, rule: &Rule, request: &Parts) -> Option<Limit<'a>> {
         let key = rule.key.identify(request).filter(|key| !key.is_empty());
-        if key.is_none() {
-            self.log_missing_key(request, rule);
+        match key {
+            Some(_) => rule.late_key.record_key(),
+            None => self.log_missing_key(request, rule),
         }
         let key = match key {
             None if self.missing == MissingKey::Anonymous && !rule.key.is_ambiguous(request) => {
@@ -228,7 +256,12 @@ impl Rules {
     /// Logs how to fix the service if its configuration is the reason for the missing key. Such a mistake affects every
     /// request: all are rejected, or none is limited.
     fn log_missing_key(&self, request: &Parts, rule: &Rule) {
-        if let Some(lacks) = rule.key.lacks(request)
+        let lacks = rule.key.lacks(request);
+        // If a key is optional, an anonymous visitor is no mistake.
+        if self.missing != MissingKey::Reject && lacks.as_deref() != Some(NO_PEER_ADVICE) {
+            return rule.late_key.record_missing_key(request, &rule.policy);
+        }
+        if let Some(lacks) = lacks
             && let Some(before) = self.missing_key_log.sample(Instant::now())
         {
             tracing::warn!(policy = &*rule.policy, before, "cannot derive a rate limit key from the request: {lacks}");

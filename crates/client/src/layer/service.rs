@@ -100,7 +100,7 @@ where
 /// # fn is_future<B>() where Answer<B>: Future {}
 /// ```
 #[must_use = "futures do nothing unless they are awaited"]
-pub struct ResponseFuture<R, E>(BoxFuture<'static, Result<Response<ResponseBody<R>>, E>>);
+pub struct ResponseFuture<R, E>(pub(super) BoxFuture<'static, Result<Response<ResponseBody<R>>, E>>);
 
 impl<R, E> Future for ResponseFuture<R, E> {
     type Output = Result<Response<ResponseBody<R>>, E>;

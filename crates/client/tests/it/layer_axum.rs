@@ -24,11 +24,7 @@ async fn serve(app: Router) -> SocketAddr {
     address
 }
 
-pub(crate) async fn fetch(
-    address: SocketAddr,
-    path: &str,
-    headers: &[(&str, &str)],
-) -> (StatusCode, http::HeaderMap, String) {
+async fn fetch(address: SocketAddr, path: &str, headers: &[(&str, &str)]) -> (StatusCode, http::HeaderMap, String) {
     let http = Http::builder(TokioExecutor::new()).build_http::<Full<Bytes>>();
     let mut request = Request::get(format!("http://{address}{path}"));
     for (name, value) in headers {

@@ -116,3 +116,15 @@ fn calls_fail_as_closed_after_the_runtime_of_the_client_is_dropped() {
     assert_eq!(check.unwrap_err().kind(), ErrorKind::Closed);
     assert_eq!(refund.unwrap_err().kind(), ErrorKind::Closed);
 }
+
+#[tokio::test(start_paused = true)]
+async fn policies_fail_open_only_until_the_client_has_read_them() {
+    let cluster = unavailable_cluster();
+    let client = cluster.connect_lazily_with(builder().fail_open_until_connected(["one"])).unwrap();
+    assert_eq!(client.check("one", "alice").await.unwrap().decided_by, DecidedBy::FailOpen);
+    assert_eq!(client.check("two", "alice").await.unwrap_err().kind(), ErrorKind::Unavailable);
+    cluster.set_unavailable(false);
+    assert!(!client.check("one", "bob").deadline(CONNECT_TIMEOUT).await.unwrap().degraded);
+    cluster.set_unavailable(true);
+    assert!(client.check("one", "alice").await.unwrap_err().kind().is_unavailable(), "the policy fails closed");
+}

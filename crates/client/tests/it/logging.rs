@@ -250,3 +250,86 @@ async fn proxy_that_stands_in_for_its_client_is_logged_once_a_minute() {
     let [line] = warnings("10.0.0.5:1", Some("unknown")).try_into().unwrap();
     assert!(line.ends_with("before=1"), "{line}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn private_peer_that_forwards_addresses_is_logged() {
+    let (log, _guard) = Log::capture();
+    let private = ["172.18.0.2:1", "127.0.0.1:1", "100.64.0.9:1", "[fd00::1]:1", "[::ffff:192.168.0.1]:1"];
+    let cases = private.map(|peer| (peer, true, 1));
+    let others = [("172.18.0.2:1", false, 0), ("203.0.113.7:1", true, 0), ("10.0.0.5:1", true, 0)];
+    for (peer, forwards, warnings) in cases.into_iter().chain(others) {
+        let client = ClientIp::trusted(["10.0.0.0/8"]).unwrap();
+        let mut request = Request::get("/").extension(Peer(peer.parse().unwrap()));
+        if forwards {
+            request = request.header("x-forwarded-for", "192.0.2.1");
+        }
+        let (request, ()) = request.body(()).unwrap().into_parts();
+        assert_eq!(client.identify(&request), client.identify(&request));
+        assert_eq!(log.take("not a trusted proxy").len(), warnings, "{peer}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn optional_key_is_logged_only_if_credentials_never_yield_it() {
+    #[derive(Clone)]
+    struct User;
+    let (log, _guard) = Log::capture();
+    let client = FakeCluster::from_toml(POLICIES).unwrap().connect().await.unwrap();
+    let new_layer = || {
+        let user = FromExtension::new(|_: &User| Some("alice".into()));
+        RateLimitLayer::new(client.clone(), "seen").key(user).missing_key(MissingKey::Skip)
+    };
+    let warnings = async |layer: &RateLimitLayer, header: &str, user: Option<User>, count: usize| {
+        let service = layer.layer(tower::service_fn(async |_| Ok::<_, std::io::Error>(Response::new(()))));
+        for _ in 0..count {
+            let mut request = Request::get("/").header(header, "secret").body(()).unwrap();
+            if let Some(user) = user.clone() {
+                request.extensions_mut().insert(user);
+            }
+            service.clone().oneshot(request).await.unwrap();
+        }
+        log.take("WARN")
+    };
+    let (early, late) = (new_layer(), new_layer());
+    assert_eq!(warnings(&early, "accept", None, 2_000).await, [""; 0], "anonymous visitors are no mistake");
+    let [line] = warnings(&early, "authorization", None, 30).await.try_into().unwrap();
+    assert!(line.contains("only after the check") && line.contains("policy=\"seen\""), "{line}");
+    assert_eq!(warnings(&late, "authorization", Some(User), 1).await, [""; 0]);
+    assert_eq!(warnings(&late, "authorization", None, 30).await, [""; 0]);
+    assert_eq!(warnings(&new_layer().only_if(|_| false), "authorization", None, 30).await, [""; 0]);
+    assert_eq!(warnings(&new_layer(), "cookie", None, 999).await, [""; 0]);
+    assert_eq!(warnings(&new_layer(), "cookie", None, 1_000).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_that_no_layer_has_checked_is_logged() {
+    let (log, _guard) = Log::capture();
+    let client = FakeCluster::from_toml(POLICIES).unwrap().connect().await.unwrap();
+    let outer = RateLimitLayer::new(client, "seen").key(Everyone).if_unchecked();
+    let service = outer.layer(tower::service_fn(async |_| Ok::<_, std::io::Error>(Response::new(()))));
+    for (method, warnings) in [("GET", 0), ("POST", 1), ("POST", 0)] {
+        service.clone().oneshot(Request::builder().method(method).body(()).unwrap()).await.unwrap();
+        assert_eq!(log.take("served without a check").len(), warnings, "{method}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn local_share_of_zero_is_logged_before_an_outage() {
+    let (log, _guard) = Log::capture();
+    let policy = "algorithm = 'sliding_log', limit = 5, window = '1m', on_unavailable = 'local'";
+    let policies = format!("policy = [{{ name = 'search', {policy} }}, {{ name = 'unused', {policy} }}]");
+    let fake = crate::fake::Fake::with_toml(1, &policies);
+    fake.set_live_clients(0);
+    let client = fake.connect().await;
+    // A client that is not counted yet has no share either, but will get one.
+    for (clients, seconds, warnings) in [(0, 10, 0), (5, 10, 0), (8, 10, 1), (8, 60, 1)] {
+        fake.set_live_clients(clients);
+        for _ in 0..seconds {
+            sleep(Duration::from_secs(1)).await;
+            assert!(!client.check("search", "alice").await.unwrap().degraded);
+        }
+        let lines = log.take("grants nothing");
+        assert_eq!(lines.len(), warnings, "{clients} clients: {lines:?}");
+        assert!(lines.iter().all(|line| line.contains("policy=\"search\" limit=5 clients=8")), "{lines:?}");
+    }
+}

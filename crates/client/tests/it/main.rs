@@ -28,8 +28,8 @@ mod in_flight;
 mod layer;
 mod layer_axum;
 mod layer_plans;
-mod layer_recipe;
 mod layer_tonic;
+mod layer_unchecked;
 mod layer_vectors;
 mod lazy;
 mod lease_sharing;
@@ -39,6 +39,7 @@ mod logging;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod multi_shard;
+mod outages;
 mod permits;
 mod plans;
 mod prechecks;

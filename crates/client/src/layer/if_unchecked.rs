@@ -1,0 +1,160 @@
+//! The layer that stands before authentication, and limits the requests that never reach the layer behind it.
+//!
+//! ```text
+//!  request ─► IfUnchecked ─► authentication ─► RateLimit ─► handler     one check, with all limits
+//!                  ▲               │
+//!                  └───── 401 ─────┘                                    one check, of the address alone
+//! ```
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http::header::{ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, COOKIE, ORIGIN, VARY};
+use http::{Method, Request, Response};
+use tower_layer::Layer;
+use tower_service::Service;
+
+use super::RateLimitLayer;
+use super::body::ResponseBody;
+use super::rules::Verdict;
+use super::service::ResponseFuture;
+use crate::identity::Parts;
+use crate::telemetry::setup::{self, SetupLog};
+
+/// The request extension in which an inner layer notes that it has checked or exempted the request.
+#[derive(Clone, Default)]
+struct Checked(Arc<AtomicBool>);
+
+/// Tells an outer [`IfUnchecked`] that `request` needs no further check.
+pub(super) fn mark_checked(request: &Parts) {
+    if let Some(Checked(is_checked)) = request.extensions.get() {
+        is_checked.store(true, Ordering::Relaxed);
+    }
+}
+
+/// A tower `Layer` that limits only the requests that no inner layer has checked. Created by
+/// [`RateLimitLayer::if_unchecked`].
+#[derive(Clone, Debug)]
+pub struct IfUncheckedLayer {
+    limits: RateLimitLayer,
+    unchecked_log: Arc<SetupLog>,
+}
+
+impl IfUncheckedLayer {
+    pub(super) fn new(limits: RateLimitLayer) -> Self {
+        IfUncheckedLayer { limits, unchecked_log: Arc::default() }
+    }
+
+    /// Checks a request that has been answered with `response`. Returns the rejection to send in its place, if any.
+    async fn check<R>(&self, request: &Parts, response: &mut Response<R>) -> Option<Response<Bytes>> {
+        let (status, rules) = (response.status(), &self.limits.rules);
+        if status.is_success() && is_preflight(request) {
+            return None;
+        }
+        let is_refusal = status.is_redirection() || status.is_client_error() || is_grpc_refusal(response);
+        let is_read = matches!(request.method, Method::GET | Method::HEAD);
+        let is_served = status.is_success() && !is_refusal;
+        // A public page is limited by its address, which is no mistake.
+        if is_served
+            && (!is_read || request.headers.contains_key(AUTHORIZATION))
+            && let Some(before) = self.unchecked_log.sample()
+        {
+            tracing::warn!(
+                target: setup::TARGET,
+                path = ?request.uri.path(),
+                before,
+                "a request was served without a check of its limits; put a RateLimitLayer before its route, or skip it"
+            );
+        }
+        match rules.check_request(request).await {
+            Verdict::Reject(mut rejection) if is_refusal || (is_served && is_read) => {
+                for (name, value) in response.headers() {
+                    if name == VARY || name.as_str().starts_with("access-control-") {
+                        rejection.headers_mut().append(name, value.clone());
+                    }
+                }
+                return Some(rejection);
+            }
+            Verdict::Pass(Some((decided, _)), _) => rules.add_headers(&decided, response),
+            // The work may be done, and a 429 would make the caller repeat it.
+            Verdict::Reject(_) | Verdict::Pass(None, _) => {}
+        }
+        None
+    }
+}
+
+/// Returns whether `request` is a CORS preflight. A browser sends those without credentials.
+fn is_preflight(request: &Parts) -> bool {
+    let has = |name| request.headers.contains_key(name);
+    request.method == Method::OPTIONS
+        && has(ORIGIN)
+        && has(ACCESS_CONTROL_REQUEST_METHOD)
+        && !has(AUTHORIZATION)
+        && !has(COOKIE)
+}
+
+/// Returns whether `response` has the gRPC status `PERMISSION_DENIED`, `UNIMPLEMENTED` or `UNAUTHENTICATED`.
+fn is_grpc_refusal<R>(response: &Response<R>) -> bool {
+    response.headers().get("grpc-status").is_some_and(|code| matches!(code.as_bytes(), b"7" | b"12" | b"16"))
+}
+
+impl<S> Layer<S> for IfUncheckedLayer {
+    type Service = IfUnchecked<S>;
+
+    fn layer(&self, inner: S) -> IfUnchecked<S> {
+        IfUnchecked { inner, layer: self.clone() }
+    }
+}
+
+/// The service of an [`IfUncheckedLayer`].
+#[derive(Clone)]
+pub struct IfUnchecked<S> {
+    inner: S,
+    layer: IfUncheckedLayer,
+}
+
+impl<S: fmt::Debug> fmt::Debug for IfUnchecked<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IfUnchecked").field("inner", &self.inner).finish_non_exhaustive()
+    }
+}
+
+impl<S, Q, R> Service<Request<Q>> for IfUnchecked<S>
+where
+    S: Service<Request<Q>, Response = Response<R>>,
+    S::Future: Send + 'static,
+    S::Error: Send + 'static,
+    R: Send + 'static,
+{
+    type Response = Response<ResponseBody<R>>;
+    type Error = S::Error;
+    type Future = ResponseFuture<R, S::Error>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Q>) -> Self::Future {
+        let (mut parts, body) = request.into_parts();
+        let Checked(is_checked) = parts.extensions.get_or_insert_default::<Checked>().clone();
+        let request = (!self.layer.limits.rules.is_skipped(&parts)).then(|| parts.clone());
+        let (layer, response) = (self.layer.clone(), self.inner.call(Request::from_parts(parts, body)));
+        ResponseFuture(Box::pin(async move {
+            let mut result = response.await;
+            if let Some(request) = request.filter(|_| !is_checked.load(Ordering::Relaxed)) {
+                match &mut result {
+                    Ok(response) => {
+                        if let Some(rejection) = Box::pin(layer.check(&request, response)).await {
+                            return Ok(rejection.map(ResponseBody::rejected));
+                        }
+                    }
+                    Err(_) => drop(Box::pin(layer.limits.rules.check_request(&request)).await),
+                }
+            }
+            Ok(result?.map(|body| ResponseBody::passed(body, None)))
+        }))
+    }
+}
