@@ -80,7 +80,7 @@ impl Wire for Nodes {
     }
 
     fn report(&self, address: &str, report: v1::FalsePositiveReport) -> BoxFuture<'static, Result<(), ReportError>> {
-        let refused = |status: tonic::Status| ReportError::Refused(WireError::new(status.message().to_owned()));
+        let refused = |status: tonic::Status| ReportError::Refused(WireError::new(status.message()));
         let result = self.resolve(address).map(|_| self.lock().take_report(&report).map(drop).map_err(refused));
         ready(result.map_err(ReportError::from).flatten()).boxed()
     }
