@@ -57,7 +57,9 @@ def test_share_of_0(site: Site, app: Application, framework: str) -> None:
 @pytest.mark.only(*APPLICATIONS)
 def test_wrong_address_of_the_cluster(site: Site, framework: str) -> None:
     nowhere = f"{HOST}:{free_port()}"
-    app = site.start(framework, has_default_deadline=True, QUORATE_ENDPOINTS=nowhere, QUORATE_URL=f"http://{nowhere}")
+    # This application also has no proxy, which is no mistake.
+    variables = {"QUORATE_ENDPOINTS": nowhere, "QUORATE_URL": f"http://{nowhere}", "TRUSTED_PROXIES": ""}
+    app = site.start(framework, has_default_deadline=True, **variables)
     assert app.statuses(3, "/items", new_address(), new_user()) == {200: 3}
     until("the log reports the fallback", lambda: app.warnings_with(FALLBACK))
     app.process.kill()

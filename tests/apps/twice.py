@@ -3,9 +3,9 @@
 Usage: twice.py FRAMEWORK USER
 """
 
+import contextlib
 import importlib
 import sys
-import warnings
 from typing import Any
 
 
@@ -13,14 +13,12 @@ def test_client(framework: str) -> Any:
     app = importlib.import_module("app").app
     if framework == "fastapi":
         return importlib.import_module("fastapi.testclient").TestClient(app, client=("127.0.0.1", 4711))
-    httpx = importlib.import_module("httpx")
     # Flask and Django have no lifespan, so a second start is a second import.
     for module in ("app", "ratelimits"):
         sys.modules.pop(module, None)
-    return httpx.Client(transport=httpx.WSGITransport(app), base_url="http://localhost")
+    return contextlib.nullcontext(importlib.import_module("werkzeug.test").Client(app))
 
 
-warnings.filterwarnings("ignore", module="fastapi.testclient")
 sys.path.insert(0, ".")
 for _ in range(2):
     with test_client(sys.argv[1]) as client:

@@ -9,7 +9,7 @@ from quorate import Limit
 from quorate.asgi import RateLimitMiddleware, client_address
 from quorate.fastapi import RateLimit
 
-PROXIES = os.environ.get("TRUSTED_PROXIES", "10.0.0.0/8").split(",")
+PROXIES = os.environ.get("TRUSTED_PROXIES", "10.0.0.0/8").replace(",", " ").split()
 USERS = {f"token-{user}": user for user in range(1000)}  # stands in for your database
 
 # The client connects to QUORATE_ENDPOINTS, such as "a:7600,b:7600,c:7600", and closes when the process exits.

@@ -9,7 +9,7 @@ from quorate import Limit
 from quorate.flask import RateLimit, client_address
 from quorate.wsgi import RateLimitMiddleware
 
-PROXIES = os.environ.get("TRUSTED_PROXIES", "10.0.0.0/8").split(",")
+PROXIES = os.environ.get("TRUSTED_PROXIES", "10.0.0.0/8").replace(",", " ").split()
 PROBES = ("/health", "/metrics")
 EXPOSED = ["Retry-After", "X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset"]
 
