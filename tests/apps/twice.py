@@ -16,7 +16,10 @@ def test_client(framework: str) -> Any:
     # Flask and Django have no lifespan, so a second start is a second import.
     for module in ("app", "ratelimits"):
         sys.modules.pop(module, None)
-    return contextlib.nullcontext(importlib.import_module("werkzeug.test").Client(app))
+    client = importlib.import_module("werkzeug.test").Client(
+        lambda environ, start_response: app({**environ, "REMOTE_ADDR": "127.0.0.1"}, start_response)
+    )
+    return contextlib.nullcontext(client)
 
 
 sys.path.insert(0, ".")
