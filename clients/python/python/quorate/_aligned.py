@@ -24,7 +24,7 @@ class _Window(NamedTuple):
     limit: int
     seconds: int
 
-    def count(self, decision: Decision) -> Count:
+    def count_after(self, decision: Decision) -> Count:
         count = Count.decided(decision, self.limit)
         if decision.reset_after:
             return count
@@ -59,7 +59,7 @@ class AlignedCounters(Counters):
         if amount >= 0:
             spec = LimitSpec(window.policy, name, amount, window.limit)
             decision: Decision = yield from _explained(connection.check((spec,), on_unavailable="fail_closed"))
-            count = window.count(decision)
+            count = window.count_after(decision)
             if decision.allowed:
                 return count.used, count
             if not (is_deduction and decision.remaining):
@@ -76,7 +76,7 @@ class AlignedCounters(Counters):
             return (yield from super().count(key))
         spec = LimitSpec(window.policy, self._key(key), 0, window.limit)
         decision = yield from _explained(self.client._connection.peek(spec, None, "fail_closed"))
-        return window.count(decision)
+        return window.count_after(decision)
 
     def clear(self, key: str) -> Steps[None]:
         if window := self._window(key):

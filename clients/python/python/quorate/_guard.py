@@ -17,7 +17,7 @@ from ._log import SETUP_INTERVAL_SECONDS, Warnings
 from ._native import Decision, Permit, Responder
 from ._run import Steps
 from ._types import Key, Limit, Seconds, listed, spec_of
-from ._unchecked import MARK, cors_headers, is_preflight, is_replaceable
+from ._unchecked import MARK, Mark, cors_headers, is_preflight, is_replaceable
 
 Request = TypeVar("Request")
 T = TypeVar("T")
@@ -66,6 +66,10 @@ class Rejected(NamedTuple):
     status: int
     headers: Headers
     body: bytes
+
+    def in_place_of(self, headers: Headers) -> "Rejected":
+        """Returns the rejection that replaces a response with `headers`."""
+        return self._replace(headers=self.headers + cors_headers(headers))
 
 
 def combined(headers: Headers) -> dict[str, str]:
@@ -240,16 +244,29 @@ class Guard(Generic[Request]):
                 self._warn("cannot check the policy %s: %s", " and ".join(policies), error)
             return Rejected(*self._responder.failed(policies, error._failure))
         if not decision.allowed:
+            if MARK in context:
+                context[MARK].denial = decision
             return Rejected(*self._responder.denied(decision))
         return Admitted(decision, permit, self._responder)
+
+    def _has_part_in(self, denial: Decision) -> bool:
+        """Returns whether this guard's policy, if it has a fixed one, is among those that have denied."""
+        is_fixed = self._all is None and isinstance(self._policy, str)
+        return not is_fixed or any(one.policy == self._policy and not one.allowed for one in denial.limits)
 
     def check_response(
         self, request: Request, context: Context, status: int, headers: Headers, handler: object = None
     ) -> Steps[Headers | Rejected]:
-        """Checks a request that no limiter has seen, as its response starts. `handler` is the route's, if known.
+        """Checks a request as its response starts, unless a limiter has seen it. `handler` is the route's, if known.
 
         Returns the headers to send in place of `headers`, or a whole other response.
         """
+        mark: Mark = context[MARK]
+        if mark.is_seen:
+            # Layers in between add their own headers to a denial, which would show that the token was right.
+            if status == 429 and mark.denial is not None and self._has_part_in(mark.denial):
+                return Rejected(*self._responder.denied(mark.denial)).in_place_of(headers)
+            return headers
         is_served = 200 <= status < 300
         if is_served and is_preflight(context):
             return headers
@@ -267,7 +284,7 @@ class Guard(Generic[Request]):
             yield from self.conclude(verdict, status)
             return verdict.all_headers(status, headers)
         if is_replaceable(context, status):
-            return verdict._replace(headers=verdict.headers + cors_headers(headers))
+            return verdict.in_place_of(headers)
         return headers
 
     def conclude(self, admitted: Admitted, status: int) -> Steps[None]:

@@ -10,6 +10,8 @@ So a request makes one check, and one that an inner limit denies costs its addre
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from ._native import Decision
+
 # The name under which the ASGI scope or the WSGI environment has its `Mark`.
 MARK = "quorate.mark"
 
@@ -23,6 +25,11 @@ class Mark:
     """Whether a limiter has seen a request. It is an object, because middleware may pass on a copy of the scope."""
 
     is_seen = False
+    # The decision of the limiter that has denied the request.
+    denial: Decision | None = None
+
+    def lets_response_pass(self) -> bool:
+        return self.is_seen and self.denial is None
 
 
 def method_of(context: Mapping[str, Any]) -> str:

@@ -176,7 +176,7 @@ class RateLimitMiddleware:
                     raise ConnectionAbortedError("a rate limit has replaced this response")
                 return
             status = None if has_responded else message.get("status") or _HANDSHAKE_STATUSES.get(message["type"])
-            if status is None or mark.is_seen:
+            if status is None or mark.lets_response_pass():
                 return await send(message)
             has_responded = True
             check = self._guard.check_response(scope, scope, status, _decoded(message), scope.get("endpoint"))

@@ -94,7 +94,7 @@ class _IfUnchecked(MiddlewareMixin):
 
     def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
         context = context_of(request)
-        if context[MARK].is_seen:
+        if context[MARK].lets_response_pass():
             return response
         view = request.resolver_match and request.resolver_match.func
         result = wait_for_steps(
