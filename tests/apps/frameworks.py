@@ -97,9 +97,9 @@ APPLICATIONS = {
         Edit(
             "app.py",
             {
-                "limits(request: Request, user: User)": "limits(request: Request)",
+                "limits(request: HTTPConnection, user: User)": "limits(request: HTTPConnection)",
                 "address = client_ip(request)": "user, address = getattr(request.state, 'user', None), client_ip(request)",
-                "def items() -> list[str]:": "def items(request: Request, user: User):\n    request.state.user = user",
+                "def items() -> list[str]:": "def items(request: HTTPConnection, user: User):\n    request.state.user = user",
             },
         ),
     ),

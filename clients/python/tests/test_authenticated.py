@@ -4,6 +4,8 @@ import asyncio
 import itertools
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
+from datetime import timedelta
+from pathlib import Path
 from types import ModuleType
 from typing import Annotated, Any
 
@@ -18,7 +20,7 @@ from django.core.handlers.asgi import ASGIHandler
 from django.core.handlers.wsgi import WSGIHandler
 from django.http import HttpResponse, StreamingHttpResponse
 from django.test import override_settings
-from django.urls import path
+from django.urls import clear_url_caches, path
 from fastapi.testclient import TestClient
 from starlette.testclient import WebSocketDenialResponse
 
@@ -71,6 +73,7 @@ def django_site(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
 
     def build(*middleware: object, view: Callable[..., Any] = lambda _: HttpResponse()) -> httpx.Client:
         site.urlpatterns = [path("", view)]
+        clear_url_caches()
         vars(site).update({f"m{at}": one for at, one in enumerate(middleware)})
         with override_settings(MIDDLEWARE=[f"django_site.m{at}" for at in range(len(middleware))]):
             if request.param == "wsgi":
@@ -145,24 +148,35 @@ def test_flask_view_that_authenticates_in_a_decorator_is_limited_or_warns(
         not is_decorated,
         4997 + is_decorated,
     )
-    assert statuses(over_wsgi(app), 3, authorization="Bearer wrong") == [401, 401, 429 if is_decorated else 401]
+    assert statuses(over_wsgi(app), 3, authorization="Bearer wrong") == [401, 401, 429]
 
 
-def test_flask_limits_can_verify_a_jwt(client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    def limits(_: object) -> list[Limit | None]:
-        jwt.verify_jwt_in_request(optional=True)
-        return per_user(jwt.get_jwt_identity())
+def test_flask_limits_can_verify_a_jwt(fake: FakeCluster, client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    manual: dict[str, Any] = {}
+    listings = (Path(__file__).parents[3] / "docs/client/python.md").read_text().split("```python")
+    exec(next(one for one in listings if "def jwt_user" in one).partition("```")[0], manual)  # noqa: S102
 
     app = flask.Flask(__name__)
     app.secret_key = "s" * 32
     jwt.JWTManager(app)
-    quorate.flask.RateLimit(client, limits=limits).init_app(app)
-    app.get("/")(jwt.jwt_required()(lambda: "hello"))
-    app.wsgi_app = quorate.wsgi.RateLimitMiddleware(app.wsgi_app, client, **OUTER)
+    quorate.flask.RateLimit(client, limits=lambda _: per_user(manual["jwt_user"]())).init_app(app)
+    app.get("/", endpoint="items")(jwt.jwt_required()(lambda: "hello"))
+    app.get("/refresh", endpoint="refresh")(jwt.jwt_required(refresh=True)(lambda: "hello"))
+    app.get("/login")(lambda: "hello")
+    app.wsgi_app = quorate.wsgi.RateLimitMiddleware(app.wsgi_app, client, "monthly", if_unchecked=True)
     with app.app_context():
-        token = jwt.create_access_token("ann")
-    assert statuses(over_wsgi(app), 3, authorization=f"Bearer {token}") == [200, 200, 429]
-    assert (statuses(over_wsgi(app), 3, authorization="Bearer wrong"), caplog.text) == ([422, 422, 429], "")
+        access, refresh = f"Bearer {jwt.create_access_token('ann')}", f"Bearer {jwt.create_refresh_token('bob')}"
+        expired = f"Bearer {jwt.create_access_token('eve', expires_delta=timedelta(hours=-1))}"
+    web = over_wsgi(app)
+    assert statuses(web, 3, authorization=access) == [200, 200, 429]
+    assert statuses(web, 1, authorization=refresh) + statuses(web, 2, "/refresh", authorization=refresh) == [
+        422,
+        200,
+        429,
+    ]
+    assert statuses(web, 1, "/login", authorization=expired) + statuses(web, 1, authorization=expired) == [200, 401]
+    assert statuses(web, 1, authorization="Bearer wrong") + [web.options("/").status_code] == [422, 200]
+    assert (fake.remaining("monthly", "everyone"), caplog.text) == (4992, "")
 
 
 def test_signing_in_is_no_late_key(client: Client, caplog: pytest.LogCaptureFixture) -> None:
@@ -270,13 +284,28 @@ bare = pytest.mark.parametrize("build", [bare_wsgi, lazy_wsgi, bare_asgi])
 
 @bare
 @pytest.mark.parametrize(
-    ("method", "status", "third"), [("GET", 200, 429), ("POST", 302, 429), ("POST", 201, 201), ("GET", 503, 503)]
+    ("method", "status", "third"),
+    [
+        ("GET", 200, 429),
+        ("GET", 302, 429),
+        ("POST", 401, 429),
+        ("POST", 302, 302),
+        ("POST", 201, 201),
+        ("GET", 503, 503),
+    ],
 )
 def test_unchecked_response_is_replaced_unless_work_may_be_done(
-    build: Any, fake: FakeCluster, client: Client, method: str, status: int, third: int
+    build: Any,
+    fake: FakeCluster,
+    client: Client,
+    caplog: pytest.LogCaptureFixture,
+    method: str,
+    status: int,
+    third: int,
 ) -> None:
     responses = [build(client, status).request(method, "/") for _ in range(3)]
     assert ([one.status_code for one in responses], fake.granted("two", ADDRESS)) == ([status, status, third], 2)
+    assert caplog.text.count("served without a check") == (third < 400)
     last = responses[2]
     assert ["secret" in last.text, "location" in last.headers, "set-cookie" in last.headers] == [third != 429] * 3
     assert last.headers["access-control-allow-origin"] == "*"

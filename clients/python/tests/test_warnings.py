@@ -11,6 +11,7 @@ from werkzeug.middleware.proxy_fix import ProxyFix
 import quorate.asgi
 import quorate.wsgi
 from quorate import Client, InvalidError, Limit, Outcome, UnavailableError, UnknownPolicyError
+from quorate._log import Warnings
 from quorate.testing import FakeCluster
 from test_client import eventually
 from test_web import wsgi
@@ -57,6 +58,8 @@ def test_uvicorn_is_reported_if_it_takes_another_address(
     [
         (1, [], "10.0.0.2", "192.168.0.5", []),
         (1, ["10.0.0.0/8"], "10.0.0.2", "192.168.0.5", []),
+        (1, [], "1.2.3.4", "192.168.0.5", [REPLACED]),
+        (1, ["1.2.3.0/24"], "1.2.3.4", "192.168.0.5", []),
         (2, ["10.0.0.0/8"], "10.0.0.2", "192.0.2.1", [REPLACED]),
         (1, ["10.0.0.0/8"], "198.51.100.1", "192.168.0.5", [REPLACED]),
     ],
@@ -85,6 +88,20 @@ def test_one_kind_of_warning_hides_no_other(client: Client, caplog: pytest.LogCa
     web = wsgi({"client": client, "policy": "misspelled", "key": lambda _: next(keys)})
     assert [web.get("/").status_code for _ in range(2)] == [400, 500]
     assert ["has no key" in caplog.messages[0], "policy misspelled" in caplog.messages[1]] == [True, True]
+
+
+def test_log_names_each_policy_that_falls_back(fake: FakeCluster, caplog: pytest.LogCaptureFixture) -> None:
+    fake.set_unavailable()
+    client = fake.client(timeout=0.01, connect_timeout=0, fail_open_until_connected=["monthly", "two"])
+    assert all(client.check(policy, "k") for policy in ["monthly", "two"] * 2)
+    assert [one.split()[2] for one in caplog.messages] == ["monthly", "two"]
+
+
+def test_subjects_of_warnings_are_bounded(caplog: pytest.LogCaptureFixture) -> None:
+    warnings = Warnings(3600)
+    for subject in range(1000):
+        warnings.warn("message", subject=str(subject))
+    assert len(caplog.messages) == 257
 
 
 def test_hook_gets_each_decision_and_error(client: Client) -> None:

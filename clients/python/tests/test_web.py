@@ -25,7 +25,7 @@ from quorate import Client, InvalidError, Limit
 from quorate.testing import FakeCluster
 from test_client import eventually
 
-django.conf.settings.configure(ALLOWED_HOSTS=["*"], REST_FRAMEWORK={"UNAUTHENTICATED_USER": None})
+django.conf.settings.configure(ALLOWED_HOSTS=["*"], SECRET_KEY="secret", REST_FRAMEWORK={"UNAUTHENTICATED_USER": None})
 django.setup()
 
 # Builds an application with the given limits, outermost first, and returns a client whose address is 10.0.0.1.

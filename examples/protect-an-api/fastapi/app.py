@@ -2,8 +2,9 @@ import os
 from typing import Annotated
 
 import quorate
-from fastapi import APIRouter, Depends, FastAPI, HTTPException, Request
+from fastapi import APIRouter, Depends, FastAPI, HTTPException
 from fastapi.middleware.cors import CORSMiddleware
+from fastapi.requests import HTTPConnection
 from fastapi.security import OAuth2PasswordBearer
 from quorate import Limit
 from quorate.asgi import RateLimitMiddleware, client_address
@@ -27,7 +28,7 @@ async def get_current_user(token: Annotated[str | None, Depends(bearer)]) -> int
 User = Annotated[int | None, Depends(get_current_user)]
 
 
-async def limits(request: Request, user: User) -> list[Limit | None]:
+async def limits(request: HTTPConnection, user: User) -> list[Limit | None]:
     address = client_ip(request) or ""  # a request without an address gets 400
     return [
         Limit("per-user", user) if user is not None else None,

@@ -1,6 +1,7 @@
 """The default key of a request: the address of its client, behind proxies on TCP or on a Unix socket."""
 
 from collections.abc import Callable, Mapping, Sequence
+from ipaddress import ip_address
 from typing import Any, TypeAlias, TypeVar
 
 from ._log import SETUP_INTERVAL_SECONDS, Warnings
@@ -56,6 +57,13 @@ def _is_unix(peer: str) -> bool:
     return peer in _UNIX_PEERS or peer.startswith(("/", "unix:"))
 
 
+def _is_public(peer: str) -> bool:
+    try:
+        return ip_address(peer).is_global
+    except ValueError:
+        return False
+
+
 class Addresses:
     def __init__(self, trusted_proxies: list[str]) -> None:
         networks = [one for one in trusted_proxies if one != _UNIX]
@@ -78,7 +86,8 @@ class Addresses:
             return self._over_tcp.quiet_key(peer, ())
         # The peer is no proxy, so the native warnings about proxies do not apply.
         key = self._over_tcp.quiet_key(peer, forwarded_for)
-        can_judge_proxy = self._has_networks and not _is_unix(real_peer)
+        # Without a list of proxies, a private peer is taken for one.
+        can_judge_proxy = not _is_unix(real_peer) and (self._has_networks or _is_public(real_peer))
         if self._over_tcp.quiet_key(real_peer if can_judge_proxy else None, forwarded_for) not in (key, None):
             self._warn(
                 "the server or a middleware has replaced the peer with an address from X-Forwarded-For that the caller "

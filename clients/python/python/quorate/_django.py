@@ -5,6 +5,9 @@ from django.http import HttpRequest, HttpResponse
 from ._addresses import Origin, asgi_origin, wsgi_origin
 from ._guard import Rejected, combined
 from ._late_keys import Context
+from ._unchecked import is_preflight
+
+_BUILT_IN_OPTIONS = ("django.views.generic.base.View.options", "rest_framework.views.APIView.options")
 
 
 def context_of(request: HttpRequest) -> Context:
@@ -19,5 +22,16 @@ def django_origin(request: HttpRequest) -> Origin:
     return peer, forwarded, real_peer
 
 
-def response_of(rejected: Rejected) -> HttpResponse:
-    return HttpResponse(rejected.body, status=rejected.status, headers=combined(rejected.headers))
+def is_free_preflight(request: HttpRequest, view: object) -> bool:
+    """Returns whether the request is a CORS preflight that a view, or its class, leaves to the framework."""
+    if not is_preflight(request.META):
+        return False
+    handler = getattr(view, "options", None)
+    return f"{getattr(handler, '__module__', '')}.{getattr(handler, '__qualname__', '')}" in _BUILT_IN_OPTIONS
+
+
+def response_of(request: HttpRequest, rejected: Rejected) -> HttpResponse:
+    response = HttpResponse(rejected.body, status=rejected.status, headers=combined(rejected.headers))
+    if request.method == "HEAD":
+        response.content, response["content-length"] = b"", len(rejected.body)
+    return response

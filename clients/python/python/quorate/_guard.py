@@ -2,9 +2,10 @@
 
 import inspect
 import math
-from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Hashable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
+from itertools import chain
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, cast
 from uuid import UUID
 
@@ -12,12 +13,12 @@ from ._addresses import NO_ADDRESS, Origin, address_key
 from ._base import BaseClient
 from ._errors import CostAboveMaxError, Error, InvalidError, UnavailableError
 from ._keys import REQUEST_ID_BYTES, bounded
-from ._late_keys import Context, LateKeys
+from ._late_keys import REVIEWS, Context, LateKeys
 from ._log import SETUP_INTERVAL_SECONDS, Warnings
 from ._native import Decision, Permit, Responder
 from ._run import Steps
 from ._types import Key, Limit, Seconds, listed, spec_of
-from ._unchecked import MARK, Mark, cors_headers, is_preflight, is_replaceable
+from ._unchecked import MARK, Mark, cors_headers, is_preflight, is_replaceable, settle
 
 Request = TypeVar("Request")
 T = TypeVar("T")
@@ -32,6 +33,8 @@ Limits: TypeAlias = Iterable[Limit | None]
 
 # The name under which the ASGI scope or the WSGI environment has the decision.
 DECISION = "quorate.decision"
+# The name under which it has the limits that each function `limits` has been granted.
+_GRANTED = "quorate.granted"
 # The code with which a WebSocket is closed if its handshake cannot get a response.
 TRY_AGAIN_LATER = 1013
 _FRAMEWORKS = ("django", "fastapi", "flask", "rest_framework", "starlette")
@@ -91,7 +94,7 @@ def _is_duration(value: object) -> bool:
     return isinstance(seconds, int | float) and 0 <= seconds < math.inf
 
 
-def _own_name(handler: object) -> str | None:
+def own_name(handler: object) -> str | None:
     """Returns the name of a route's handler, unless it is the framework's, as for static files or an API's manual."""
     handler = getattr(handler, "view_class", handler)
     module = str(getattr(handler, "__module__", None))
@@ -155,11 +158,14 @@ class Guard(Generic[Request]):
         self._timeout = timeout
         self._request_id, self.refund_on, self._skip, self._all = request_id, refund_on, skip, limits
         self._client, self._policy, self._cost = client, policy, cost
+        self._fixed_policy = policy if limits is None and isinstance(policy, str) else None
+        # Django's middleware and a throttle may share a function, and then count as one limiter.
+        self._identity = (id(client), limits if isinstance(limits, Hashable) else id(limits))
         self._address = address_key(trusted_proxies, origin)
         self._key, self._falls_back_to_address = key, falls_back_to_address
         self._responder = Responder(client._connection, listed(headers))
         self._warn = Warnings().warn
-        self._warn_of_setup = Warnings(SETUP_INTERVAL_SECONDS).warn
+        self.warn_of_setup = Warnings(SETUP_INTERVAL_SECONDS).warn
         # A second call of a function in `also` needs a reason, because its author expects one call for each request.
         self._late_keys = LateKeys(needs_change=limits is None and has_user_in_context)
 
@@ -170,12 +176,16 @@ class Guard(Generic[Request]):
     def _all_limits(self, function: Callback[Request, Limits], request: Request) -> Steps[list[Limit]]:
         result = yield from _call(function, request)
         limits = list(result) if isinstance(result, Iterable) and not isinstance(result, Limit) else [result]
-        if not all(isinstance(one, Limit | None) for one in limits):
+        if result is None or not all(isinstance(one, Limit | None) for one in limits):
             kinds = ", ".join(type(one).__name__ for one in limits[:3])
             raise InvalidError(f"the function `limits` must return a list of Limits, but has returned {kinds}")
         return [one for one in limits if isinstance(one, Limit)]
 
+    def _granted(self, context: Context) -> list[Limit]:
+        return cast("list[Limit]", context.setdefault(_GRANTED, {}).setdefault(self._identity, []))
+
     def _limits(self, request: Request, context: Context) -> Steps[list[Limit] | Rejected | None]:
+        """Returns the limits that the request has yet to pass, or None if it is exempt."""
         if self._skip is not None and (yield from _call(self._skip, request)):
             return None
         if self._all is not None:
@@ -184,9 +194,11 @@ class Guard(Generic[Request]):
                 if limit.key in (None, ""):
                     advice = f"its Limit in `limits` has none; leave such a limit out, or else {NO_ADDRESS}"
                     return self._missing_key(limit.policy, advice)
+            granted = self._granted(context)
             if self._late_keys.takes_sample():
-                self._late_keys.watch(context, limits, partial(self._all_limits, self._all, request))
-            return [one._replace(key=_bounded(one.key)) for one in limits] or None
+                self._late_keys.watch(context, chain(limits, granted), partial(self._all_limits, self._all, request))
+            limits = [one._replace(key=_bounded(one.key)) for one in limits]
+            return [one for one in limits if one not in granted] if limits else None
         policy = (yield from _call(self._policy, request)) if callable(self._policy) else self._policy
         if policy is None:
             return None
@@ -223,13 +235,14 @@ class Guard(Generic[Request]):
         return bounded(str(value).encode(errors="backslashreplace").decode(), REQUEST_ID_BYTES)
 
     def admit(self, request: Request, context: Context) -> Steps[Admitted | Rejected | None]:
-        """Checks the request's limits, and serves a leaky bucket's delay. Returns None if the request is exempt."""
+        """Checks the request's limits, and serves a leaky bucket's delay. Returns None if there is none to check."""
+        # If a function raises, as authentication may, the request is still unchecked.
         limits = yield from self._limits(request, context)
-        # If a function has raised, as authentication may, the request is still unchecked.
-        if MARK in context:
-            context[MARK].is_seen = True
         if not isinstance(limits, list):
+            settle(context)
             return limits
+        if not limits:
+            return None
         try:
             request_id = (yield from self._id(self._request_id, request)) if self._request_id else None
             specs = [spec_of(one) for one in limits]
@@ -242,17 +255,31 @@ class Guard(Generic[Request]):
                 self._warn("cannot check the policy %s: %s; it has no fallback", " and ".join(policies), error)
             elif not isinstance(error, CostAboveMaxError):
                 self._warn("cannot check the policy %s: %s", " and ".join(policies), error)
+            settle(context)
             return Rejected(*self._responder.failed(policies, error._failure))
         if not decision.allowed:
-            if MARK in context:
-                context[MARK].denial = decision
+            settle(context, decision)
+            # A review would take the limits that were not granted for ones that were left out.
+            context.pop(REVIEWS, None)
             return Rejected(*self._responder.denied(decision))
+        if MARK in context:
+            context[MARK].granted += tuple(one.policy for one in limits)
+        if self._all is not None:
+            self._granted(context).extend(limits)
         return Admitted(decision, permit, self._responder)
 
     def _has_part_in(self, denial: Decision) -> bool:
         """Returns whether this guard's policy, if it has a fixed one, is among those that have denied."""
-        is_fixed = self._all is None and isinstance(self._policy, str)
-        return not is_fixed or any(one.policy == self._policy and not one.allowed for one in denial.limits)
+        policy = self._fixed_policy
+        return policy is None or any(one.policy == policy and not one.allowed for one in denial.limits)
+
+    def _has_seen(self, mark: Mark) -> bool:
+        policy = self._fixed_policy
+        return mark.is_settled or (bool(mark.granted) if policy is None else policy in mark.granted)
+
+    def lets_response_pass(self, mark: Mark) -> bool:
+        """Returns whether `check_response` has nothing to do, whatever the response is."""
+        return mark.denial is None and self._has_seen(mark)
 
     def check_response(
         self, request: Request, context: Context, status: int, headers: Headers, handler: object = None
@@ -262,30 +289,40 @@ class Guard(Generic[Request]):
         Returns the headers to send in place of `headers`, or a whole other response.
         """
         mark: Mark = context[MARK]
-        if mark.is_seen:
+        if self._has_seen(mark):
             # Layers in between add their own headers to a denial, which would show that the token was right.
             if status == 429 and mark.denial is not None and self._has_part_in(mark.denial):
                 return Rejected(*self._responder.denied(mark.denial)).in_place_of(headers)
             return headers
-        is_served = 200 <= status < 300
+        # This includes the 101 of a WebSocket.
+        is_served = status < 300
         if is_served and is_preflight(context):
+            return headers
+        if mark.granted and status not in (401, 403):
+            if is_served and not (self._skip is not None and (yield from _call(self._skip, request))):
+                self.warn_of_setup(
+                    "a request was served without a check of the policy %s, so a right token passes where a wrong one "
+                    "gets 429; add that policy to the limiter that has checked %s",
+                    self._fixed_policy,
+                    " and ".join(mark.granted),
+                )
             return headers
         verdict = yield from self.admit(request, context)
         if verdict is None:
             return headers
-        if is_served and (name := _own_name(handler)):
-            self._warn_of_setup(
+        is_kept = isinstance(verdict, Rejected) and not is_replaceable(context, status)
+        name = own_name(handler)
+        if (is_served and name) or (is_kept and status < 500):
+            self.warn_of_setup(
                 "a request for %s was served without a check before its handler; give the route a limiter, or "
                 "exempt it with `skip`",
-                name,
+                name or "a route",
             )
         if isinstance(verdict, Admitted):
             verdict.permit.discard()
             yield from self.conclude(verdict, status)
             return verdict.all_headers(status, headers)
-        if is_replaceable(context, status):
-            return verdict.in_place_of(headers)
-        return headers
+        return headers if is_kept else verdict.in_place_of(headers)
 
     def conclude(self, admitted: Admitted, status: int) -> Steps[None]:
         """Refunds the request if its status is not billed. Run it before responding, so that a retry is charged anew.

@@ -54,13 +54,13 @@ class LateKeys:
         self._sample_at = max(self._sample_at, now - (_SAMPLE_BURST - 1) * self._interval) + self._interval
         return True
 
-    def watch(self, context: Context, checked: list[Limit], repeat: Repeat) -> None:
+    def watch(self, context: Context, checked: Iterable[Limit], repeat: Repeat) -> None:
         """Makes `review` warn if `repeat` returns a policy that is not among those `checked`."""
         before = _contents(context) if self._needs_change else None
         context.setdefault(REVIEWS, []).append(partial(self._review, before, checked, repeat))
 
     def _review(
-        self, before: dict[object, int] | None, checked: list[Limit], repeat: Repeat, context: Context
+        self, before: dict[object, int] | None, checked: Iterable[Limit], repeat: Repeat, context: Context
     ) -> Steps[None]:
         if before is not None and _contents(context).items() <= before.items():
             return

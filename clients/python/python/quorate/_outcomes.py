@@ -39,7 +39,8 @@ class Observer:
             outcome = Outcome(policies=tuple(policies), decision=result)
             if result.degraded:
                 cause = result.cause or "the cluster gave no permit in time"
-                self._warn("the policy %s is decided by its fallback: %s", " and ".join(policies), cause)
+                names = " and ".join(policies)
+                self._warn("the policy %s is decided by its fallback: %s", names, cause, subject=names)
         if (hook := self.hook) is None:
             return
         try:

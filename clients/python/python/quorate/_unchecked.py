@@ -4,7 +4,8 @@
                      ▲                  │ refuses         │ sets the mark
                      └── checks, unless the mark is set ◄─┘
 
-So a request makes one check, and one that an inner limit denies costs its address nothing.
+So a request makes one check, and one that an inner limit denies costs its address nothing. An inner limiter
+that grants a request under other policies may stand before authentication, so a 401 or 403 after it is checked too.
 """
 
 from collections.abc import Iterable, Mapping
@@ -22,14 +23,20 @@ _CREDENTIAL_HEADERS = {"authorization", "cookie"}
 
 
 class Mark:
-    """Whether a limiter has seen a request. It is an object, because middleware may pass on a copy of the scope."""
+    """What limiters have done with a request. It is an object, because middleware may pass on a copy of the scope."""
 
-    is_seen = False
+    # Whether a limiter has exempted or rejected the request.
+    is_settled = False
+    # The policies under which limiters have granted it.
+    granted: tuple[str, ...] = ()
     # The decision of the limiter that has denied the request.
     denial: Decision | None = None
 
-    def lets_response_pass(self) -> bool:
-        return self.is_seen and self.denial is None
+
+def settle(context: Mapping[str, Any], denial: Decision | None = None) -> None:
+    """Tells the outer limiter, if there is one, that the request is exempt or rejected."""
+    if mark := context.get(MARK):
+        mark.is_settled, mark.denial = True, mark.denial if denial is None else denial
 
 
 def method_of(context: Mapping[str, Any]) -> str:
@@ -49,7 +56,7 @@ def is_preflight(context: Mapping[str, Any]) -> bool:
 
 def is_replaceable(context: Mapping[str, Any], status: int) -> bool:
     """Returns whether a rejection may replace the response. Otherwise the caller must learn that work may be done."""
-    return 300 <= status < 500 or (200 <= status < 300 and method_of(context) in ("GET", "HEAD"))
+    return 400 <= status < 500 or (200 <= status < 400 and method_of(context) in ("GET", "HEAD"))
 
 
 def cors_headers(headers: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:

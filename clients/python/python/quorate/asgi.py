@@ -73,8 +73,9 @@ class RateLimitMiddleware:
         limits: In place of `policy`, `key`, `cost` and `also`, a function of the scope that returns a list of `Limit`s.
             They are charged together or not at all. An item may be None, and an empty list exempts the request.
         if_unchecked: Whether to let the request pass, and to check it when its response starts, but only if no limiter
-            further in has seen it, as when authentication has refused it. A denial then replaces a status from 300 to
-            499, or the success of a GET or HEAD. A CORS preflight that succeeds is not charged.
+            further in has seen it, as when authentication has refused it. A grant under other policies does not
+            count if the status is 401 or 403. A denial replaces a status from 400 to 499, or the success or redirect of
+            a GET or HEAD. A CORS preflight that succeeds is not charged.
         skip: A function of the scope that returns whether to pass the request without a check, as for a health probe.
             No other function runs for such a request, and it gets no decision.
         key: A function of the scope that returns the key. None gets 400. The default is the client's IP address.
@@ -176,9 +177,9 @@ class RateLimitMiddleware:
                     raise ConnectionAbortedError("a rate limit has replaced this response")
                 return
             status = None if has_responded else message.get("status") or _HANDSHAKE_STATUSES.get(message["type"])
-            if status is None or mark.lets_response_pass():
+            has_responded = has_responded or status is not None
+            if status is None or self._guard.lets_response_pass(mark):
                 return await send(message)
-            has_responded = True
             check = self._guard.check_response(scope, scope, status, _decoded(message), scope.get("endpoint"))
             result = await finish_steps(check)
             if isinstance(result, Rejected):
@@ -187,7 +188,7 @@ class RateLimitMiddleware:
             await send({**message, "headers": _encoded(result)} if "status" in message else message)
 
         async def charge_if_silent() -> None:
-            if not (has_responded or mark.is_seen):
+            if not has_responded:
                 await finish_steps(self._guard.check_response(scope, scope, 500, []))
 
         try:

@@ -2,18 +2,19 @@
 
 from collections.abc import Callable, Container, Sequence
 
+from django.conf import settings
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 from django.utils.deprecation import MiddlewareMixin
 
 from ._addresses import address_key
 from ._clients import Client
-from ._django import context_of, django_origin, response_of
+from ._django import context_of, django_origin, is_free_preflight, response_of
 from ._guard import DECISION, Admitted, Also, Guard, Headers, Limits, Rejected, combined
 from ._late_keys import REVIEWS, review
 from ._run import wait_for_steps
 from ._types import Key, Seconds
-from ._unchecked import MARK, Mark, is_preflight
+from ._unchecked import MARK, Mark
 
 __all__ = ["client_address", "middleware"]
 
@@ -31,6 +32,13 @@ def _is_throttled_by(view: object, limits: object) -> bool:
     of_class = getattr(getattr(view, "cls", None), "throttle_classes", ())
     throttles = getattr(view, "initkwargs", {}).get("throttle_classes", of_class)
     return isinstance(throttles, Sequence) and any(limits in getattr(one, "_quorate_limits", ()) for one in throttles)
+
+
+def _may_have_signed_in(request: HttpRequest) -> bool:
+    """Returns whether the request has begun a session or changed its key, as `login` does."""
+    session = getattr(request, "session", None)
+    key = request.COOKIES.get(settings.SESSION_COOKIE_NAME, "")
+    return getattr(session, "modified", False) and getattr(session, "session_key", None) != key
 
 
 def _set_headers(response: HttpResponseBase, headers: Headers) -> None:
@@ -57,8 +65,9 @@ class _BeforeView(MiddlewareMixin):
     _limits: object
 
     def process_view(self, request: HttpRequest, view: object, *_: object) -> HttpResponseBase | None:
-        # A function would do its work for any method, whereas a class answers OPTIONS by itself.
-        if is_preflight(request.META) and (hasattr(view, "view_class") or hasattr(view, "cls")):
+        # A function would do its work for any method, whereas a class may leave OPTIONS to the framework.
+        view_class = getattr(view, "view_class", None) or getattr(view, "cls", None)
+        if is_free_preflight(request, view_class) and "options" not in getattr(view, "actions", ()):
             return None
         if self._limits is not None and _is_throttled_by(view, self._limits):
             return None
@@ -66,12 +75,12 @@ class _BeforeView(MiddlewareMixin):
         if isinstance(verdict, Admitted):
             request.META[DECISION] = verdict.decision
             vars(request).setdefault("_quorate_admitted", {})[self] = verdict
-        return response_of(verdict) if isinstance(verdict, Rejected) else None
+        return response_of(request, verdict) if isinstance(verdict, Rejected) else None
 
     def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
         context = context_of(request)
         # A request that signs its user in has rightly been checked without one.
-        if REVIEWS in context and not getattr(getattr(request, "session", None), "modified", False):
+        if REVIEWS in context and not _may_have_signed_in(request):
             wait_for_steps(review(context))
         context.pop(REVIEWS, None)
         verdict: Admitted | None = vars(request).get("_quorate_admitted", {}).pop(self, None)
@@ -94,7 +103,7 @@ class _IfUnchecked(MiddlewareMixin):
 
     def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
         context = context_of(request)
-        if context[MARK].lets_response_pass():
+        if self._guard.lets_response_pass(context[MARK]):
             return response
         view = request.resolver_match and request.resolver_match.func
         result = wait_for_steps(
@@ -103,7 +112,7 @@ class _IfUnchecked(MiddlewareMixin):
         if not isinstance(result, Rejected):
             _set_headers(response, result)
             return response
-        replacement = response_of(result)
+        replacement = response_of(request, result)
         # Closing a response ends the request, so the replaced one's files must wait for that.
         vars(replacement)["_resource_closers"].extend(vars(response)["_resource_closers"])
         return replacement

@@ -11,11 +11,10 @@ from rest_framework.exceptions import APIException, Throttled
 from rest_framework.throttling import BaseThrottle
 
 from ._clients import Client
-from ._django import context_of, django_origin, response_of
+from ._django import context_of, django_origin, is_free_preflight, response_of
 from ._guard import DECISION, Admitted, Also, Guard, Limits, Rejected, combined
 from ._run import wait_for_steps
 from ._types import Key, Seconds
-from ._unchecked import is_preflight
 
 # The views read DEFAULT_THROTTLE_CLASSES when they are imported, which imports this module.
 if TYPE_CHECKING:
@@ -64,7 +63,7 @@ def _amend_response(view: "APIView", guard: "Guard[Request]", verdict: Admitted 
             with contextlib.suppress(Throttled, _Failure):
                 # Earlier throttles append to these headers when the response is finalized.
                 return _with_missing_headers(handle(error), verdict)
-        return response_of(verdict)
+        return response_of(view.request, verdict)
 
     def finalize_with_verdict(*arguments: Any, **options: Any) -> HttpResponseBase:
         response: HttpResponseBase = finalize(*arguments, **options)
@@ -107,7 +106,7 @@ def throttle(
     The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of DRF's `Request`. If `key` returns
     None, as for an anonymous user, the client's address is the key; with `require_key`, the request gets 400.
     The view finds the decision in `request.META["quorate.decision"]`. A concurrency limit is held until it returns.
-    With `limits`, CORS preflights are not charged.
+    With `limits`, a CORS preflight is not charged, unless the view has its own `options`.
     """
     guard: Guard[Request] = Guard(
         client,
@@ -135,7 +134,7 @@ def throttle(
             # DRF asks every throttle, but a rejected request must not be charged by the later ones.
             if getattr(view, "_quorate_rejected", False):
                 return True
-            if limits is not None and is_preflight(request.META):
+            if limits is not None and is_free_preflight(request, view):
                 return True
             verdict = wait_for_steps(guard.admit(request, context_of(request)))
             if verdict is not None:

@@ -18,12 +18,13 @@ from ._late_keys import REVIEWS, review
 from ._native import Decision
 from ._run import finish_steps
 from ._types import Key, Seconds
-from ._unchecked import is_preflight
 
 __all__ = ["RateLimit"]
 
 # The name under which the scope has the value of the dependency `limits`, until the guard takes it.
 _LIMITS = "quorate.limits"
+# The name under which it has the decision of each `RateLimit`, for a route that depends on one twice.
+_DECISIONS = "quorate.decisions"
 
 
 class _Rejection(HTTPException):
@@ -52,6 +53,17 @@ def _status(error: Exception) -> int:
     if isinstance(error, RequestValidationError):
         return 422
     return error.status_code if isinstance(error, StarletteException) else 500
+
+
+def _has_response_started() -> bool:
+    """Returns whether the current request's response has started, as it has when a background task fails.
+
+    A dependency cannot see the response. Starlette's wrapper around the route, which is on the stack, keeps track.
+    """
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__") != "starlette._exception_handler":
+        frame = frame.f_back
+    return frame is not None and frame.f_locals.get("response_started") is True
 
 
 def _signature(limits: Callable[..., object]) -> inspect.Signature:
@@ -88,10 +100,10 @@ class RateLimit:
 
     The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of the `Request`, or of the
     `WebSocket` in a handshake. FastAPI adds no headers to a `Response` that the route builds itself. A dependency
-    does not see the response, so `refund_on` applies only to exceptions, such as that of a failed validation.
+    does not see the response, so `refund_on` applies only to exceptions before it starts, as in a failed validation.
 
-    The function `limits` is itself a dependency, so it runs after the authentication that it depends on. With it, CORS
-    preflights are not charged.
+    The function `limits` is itself a dependency, so it runs after the authentication that it depends on. For the
+    request, give it an `HTTPConnection`, which FastAPI also passes in a WebSocket's handshake.
 
         def limits(user: Annotated[User, Depends(get_current_user)]):
             return [Limit("per-user", user.id), Limit("global", "everyone")]
@@ -128,15 +140,14 @@ class RateLimit:
             trusted_proxies=trusted_proxies,
             headers=headers,
         )
-        self._skips_preflights = limits is not None
+        self._has_limits = limits is not None
         if limits is not None:
             self.__signature__ = _signature(limits)
 
     async def __call__(self, request: HTTPConnection, response: Response) -> AsyncIterator[Decision | None]:
-        is_exempt = self._skips_preflights and is_preflight(request.scope)
-        verdict = None if is_exempt else await finish_steps(self._guard.admit(cast("Request", request), request.scope))
+        verdict = await finish_steps(self._guard.admit(cast("Request", request), request.scope))
         if verdict is None:
-            yield None
+            yield request.scope.get(_DECISIONS, {}).get(self)
         elif isinstance(verdict, Rejected) and not can_respond(request.scope):
             raise WebSocketException(TRY_AGAIN_LATER)
         elif isinstance(verdict, Rejected):
@@ -146,13 +157,15 @@ class RateLimit:
             raise _Rejection(verdict)
         else:
             response.headers.update(combined(verdict.rate_limit_headers(200, response.headers.items())))
+            if self._has_limits:
+                request.scope.setdefault(_DECISIONS, {})[self] = verdict.decision
             try:
                 yield verdict.decision
             except Exception as error:
                 if isinstance(error, _Rejection):
                     error.add_outer(verdict)
                 # A WebSocket that was served also ends with an exception.
-                if request.scope["type"] == "http":
+                if request.scope["type"] == "http" and not _has_response_started():
                     await finish_steps(self._guard.conclude(verdict, _status(error)))
                 raise
             finally:

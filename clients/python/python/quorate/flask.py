@@ -1,19 +1,22 @@
 """A Flask extension that checks limits after the application's authentication."""
 
 import functools
-from collections.abc import Callable, Container, Sequence
+import inspect
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 import flask
 from flask import Flask, Request, Response, request
 
 from ._addresses import Origin, address_key, wsgi_origin
 from ._clients import Client
-from ._guard import DECISION, Admitted, Also, Guard, Limits, Rejected, combined
+from ._errors import InvalidError
+from ._guard import DECISION, Admitted, Also, Guard, Limits, Rejected, combined, own_name
 from ._late_keys import REVIEWS, review
 from ._run import wait_for_steps
 from ._types import Key, Seconds
-from ._unchecked import MARK, is_preflight
+from ._unchecked import MARK, is_preflight, settle
 
 __all__ = ["RateLimit", "client_address"]
 
@@ -23,6 +26,8 @@ View = TypeVar("View", bound=Callable[..., Any])
 _VERDICTS = "quorate.verdicts"
 # The attribute that lists the `RateLimit`s that decorate a view. `functools.wraps` copies it to outer decorators.
 _DECORATORS = "_quorate_limits"
+# The functions that a `RateLimit` has wrapped. A route that leads straight to one bypasses the check.
+_WRAPPED: "WeakKeyDictionary[object, Guard[Request]]" = WeakKeyDictionary()
 
 
 def _origin(request: Request) -> Origin:
@@ -37,8 +42,24 @@ def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Request], s
     return address_key(trusted_proxies, _origin)
 
 
+def _decorators(view: object) -> list[object]:
+    """Returns the decorators that are known to run for this request: those of the view, or of its class's method."""
+    found = list(getattr(view, _DECORATORS, ()))
+    if view_class := getattr(view, "view_class", None):
+        name = request.method.lower()
+        method = getattr(view_class, name, None) or (name == "head" and getattr(view_class, "get", None))
+        # Flask-RESTful applies these during each request.
+        listed = getattr(view_class, "method_decorators", ())
+        found += [*getattr(method, _DECORATORS, ()), *(listed.get(name, ()) if isinstance(listed, Mapping) else listed)]
+    return found
+
+
+def _session_entries() -> set[str]:
+    return {name for name, value in flask.session.items() if value is not None}
+
+
 class RateLimit:
-    """Checks limits before a view runs, and answers denials with 429. CORS preflights are not charged.
+    """Checks limits before a view runs, and answers denials with 429. A CORS preflight that Flask answers is free.
 
     After `init_app`, it checks each request once all `before_request` functions have run, whenever they were added.
     If a decorator authenticates a view, put this object below it, and the check moves there:
@@ -86,9 +107,15 @@ class RateLimit:
         )
         # In debug mode and in tests, an exception gets no response.
         flask.got_request_exception.connect(_end_failed_request)
+        flask.request_started.connect(_warn_if_bypassed)
 
     def init_app(self, app: Flask) -> None:
-        """Checks every request of `app`."""
+        """Checks every request of `app`, except those for static files."""
+        if not isinstance(app, Flask):
+            raise InvalidError(
+                f"init_app takes a Flask application, not a {type(app).__name__}; to limit a blueprint, look at "
+                "`request.blueprint` in the function `limits` or `skip`"
+            )
         preprocess = app.preprocess_request
 
         def preprocess_and_check(*context: Any) -> object:
@@ -99,8 +126,12 @@ class RateLimit:
             if request.routing_exception is not None and MARK in request.environ:
                 return None
             view = app.view_functions.get(request.endpoint or "")
-            is_automatic = request.method == "OPTIONS" and getattr(request.url_rule, "provide_automatic_options", False)
-            return None if self in getattr(view, _DECORATORS, ()) and not is_automatic else self._check()
+            if (request.endpoint or "").rpartition(".")[2] == "static" and own_name(view) is None:
+                settle(request.environ)
+                return None
+            if request.method == "OPTIONS" and getattr(request.url_rule, "provide_automatic_options", False):
+                return None if is_preflight(request.environ) else self._check()
+            return None if self in _decorators(view) else self._check()
 
         # Flask has no hook between the last `before_request` function of a blueprint and the view.
         vars(app)["preprocess_request"] = preprocess_and_check
@@ -114,24 +145,27 @@ class RateLimit:
             return flask.current_app.ensure_sync(view)(*arguments, **options) if rejection is None else rejection
 
         setattr(limited, _DECORATORS, (*getattr(view, _DECORATORS, ()), self))
+        if inspect.isfunction(view):
+            _WRAPPED[view] = self._guard
         return cast("View", limited)
 
     def _check(self) -> Response | None:
         environ = request.environ
         verdicts = environ.setdefault(_VERDICTS, {})
-        if self in verdicts or is_preflight(environ):
+        if self in verdicts:
             return None
         verdict = verdicts[self] = wait_for_steps(self._guard.admit(request, environ))
         if isinstance(verdict, Rejected):
             return flask.current_app.response_class(verdict.body, verdict.status, verdict.headers)
         if verdict is not None:
             environ[DECISION] = verdict.decision
-        flask.after_this_request(functools.partial(self._finish, verdict))
+        entries = _session_entries() if REVIEWS in environ else set()
+        flask.after_this_request(functools.partial(self._finish, verdict, entries))
         return None
 
-    def _finish(self, verdict: Admitted | None, response: Response) -> Response:
-        # A request that signs its user in has rightly been checked without one.
-        if REVIEWS in request.environ and not flask.session.modified:
+    def _finish(self, verdict: Admitted | None, session_entries: set[str], response: Response) -> Response:
+        # A request that signs its user in adds to the session, and has rightly been checked without a user.
+        if REVIEWS in request.environ and _session_entries() <= session_entries:
             wait_for_steps(review(request.environ))
         request.environ.pop(REVIEWS, None)
         if verdict is None:
@@ -143,6 +177,15 @@ class RateLimit:
         wait_for_steps(self._guard.conclude(verdict, response.status_code))
         response.headers.update(combined(verdict.rate_limit_headers(response.status_code, response.headers.items())))
         return response
+
+
+def _warn_if_bypassed(app: Flask, **_: object) -> None:
+    view = app.view_functions.get(request.endpoint or "") if _WRAPPED else None
+    if inspect.isfunction(view) and (guard := _WRAPPED.get(view)):
+        guard.warn_of_setup(
+            "a request for %s was served without a check by its decorator; put the RateLimit below the route's decorator",
+            own_name(view),
+        )
 
 
 def _end_failed_request(_: Flask, **__: object) -> None:

@@ -72,7 +72,7 @@ class _UncheckedResponse:
         return self._body if self._has_started and self._replacement is None else self
 
     def _check(self, status: int, headers: Headers) -> Headers | Rejected:
-        is_due, self._has_started = not (self._has_started or self._mark.lets_response_pass()), True
+        is_due, self._has_started = not (self._has_started or self._guard.lets_response_pass(self._mark)), True
         if not is_due:
             return headers
         return wait_for_steps(self._guard.check_response(self._environ, self._environ, status, headers, _flask_view()))
