@@ -712,7 +712,7 @@ export function requestLimiter<Request = AddressedRequest>(options: RequestLimit
 export interface UncheckedOption {
   /**
    * Makes this the limiter before authentication. It lets a request go on, and checks it only if its response starts and no other
-   * limiter has seen it. A refusal then replaces a status from 300 to 499, and a success of GET or HEAD.
+   * limiter has done so. A refusal then replaces a status from 400 up, and any response to GET or HEAD.
    */
   ifUnchecked?: boolean | undefined;
 }

@@ -73,7 +73,9 @@ def test_server_that_trusts_every_proxy_and_route_without_a_limiter(site: Site, 
     assert app.statuses(REQUESTS, "/items", PROXY, headers=forged) == {200: REQUESTS}
     assert_warns(app, framework, REPLACED_PEER)
     if forgotten:
-        assert app.statuses(REQUESTS, "/forgotten", new_address()) == {200: REQUESTS}
+        # Node takes a GET without credentials for a public one, such as that of a static file.
+        user = new_user() if framework in NODE else None
+        assert app.statuses(REQUESTS, "/forgotten", new_address(), user) == {200: REQUESTS}
         assert_warns(app, framework, UNCHECKED)
     app.process.kill()
 

@@ -9,6 +9,7 @@ const { addressKey, bounded } = require("./keys.js");
 const { LateKeys } = require("./late-keys.js");
 const { FROM_MIDDLEWARE, flag, only } = require("./options.js");
 const { sleep } = require("./time.js");
+const { visitOf } = require("./visits.js");
 const { warn } = require("./warn.js");
 
 /** @typedef {Record<string, unknown>} Problem */
@@ -18,7 +19,8 @@ const { warn } = require("./warn.js");
  * @property {(request: Request, response?: Api.HeaderSource) => Promise<Api.Limit[] | Api.Rejected>} select
  *   Returns the limits that apply to a request.
  * @property {(request: Request, response: Api.HeaderSource | undefined, limits: Api.Limit[]) => Promise<Api.Admission>} decide
- * @property {Api.RequestLimiter<Request>} admit Does both, and marks the request as seen.
+ * @property {Api.RequestLimiter<Request>} admit Does both, and records that in the request's visit.
+ * @property {boolean} choosesPolicy Whether a function chooses a policy.
  */
 
 const RULE = ["policy", "key", "cost", "skip"];
@@ -27,27 +29,6 @@ const LONGEST_REQUEST_ID_BYTES = 255;
 const NO_ADDRESS =
   'requests without a client address get 400; on a Unix socket, set "trust proxy" to the number of proxies, ' +
   "and if the framework has no request.ip, pass a key function";
-
-/** The requests that a limiter has checked, rejected or skipped. Fastify's are here as their `raw` request too. */
-const seen = new WeakSet();
-
-/**
- * @param {any} request
- * @returns {void}
- */
-function markSeen(request) {
-  if (typeof request !== "object" || request === null) return;
-  seen.add(request);
-  if (typeof request.raw === "object" && request.raw !== null) seen.add(request.raw);
-}
-
-/**
- * @param {any} request
- * @returns {boolean}
- */
-function wasSeen(request) {
-  return seen.has(request) || seen.has(request.raw);
-}
 
 /**
  * @param {Problem} problem
@@ -152,7 +133,7 @@ function admitter(factory, settings, otherOptions = []) {
   /** @type {Admitter<Request>["select"]} */
   async function select(request, response) {
     if (skip && (await skip(request))) {
-      lateKeys.watch(request, response, rules);
+      lateKeys.watch(request, response, rules, !settings.limits);
       return [];
     }
     const limits = [];
@@ -168,13 +149,15 @@ function admitter(factory, settings, otherOptions = []) {
       }
       const caller = (key === undefined ? addressKey(/** @type {Api.AddressedRequest} */ (request)) : await key(request)) ?? "";
       if (caller === "") {
-        if (!key) warn(client, "no address", NO_ADDRESS);
+        // A caller that has hung up has no address either.
+        if (!key && !(/** @type {any} */ (request)?.socket?.destroyed)) warn(client, "no address", NO_ADDRESS);
         return rejected(PROBLEMS.noKey([name]));
       }
+      if (key) lateKeys.recordKey(rule);
       const units = typeof cost === "function" ? await cost(request) : cost;
       limits.push({ policy: name, key: typeof caller === "string" ? await bounded(caller) : caller, cost: units });
     }
-    if (leftOut) lateKeys.watch(request, response, leftOut);
+    if (leftOut) lateKeys.watch(request, response, leftOut, true);
     return limits;
   }
 
@@ -198,13 +181,20 @@ function admitter(factory, settings, otherOptions = []) {
 
   /** @type {Admitter<Request>["admit"]} */
   async function admit(request, response) {
-    markSeen(request);
+    const visit = visitOf(request);
+    visit.isSeen = true;
     const limits = await select(request, response);
-    if (!Array.isArray(limits)) return limits;
-    return limits.length === 0 ? { allowed: true, headers: {} } : await decide(request, response, limits);
+    if (!Array.isArray(limits)) return (visit.refusal = limits);
+    if (limits.length === 0) return { allowed: true, headers: {} };
+    // The request has been charged and answered, as after a timeout. Its handler must not run without these limits.
+    if (visit.isAnswered) return rejected(PROBLEMS.outage(limits.map((one) => one.policy)));
+    visit.limits.push(...limits);
+    const admission = await decide(request, response, limits);
+    if (!admission.allowed) visit.refusal = admission;
+    return admission;
   }
 
-  return { select, decide, admit };
+  return { select, decide, admit, choosesPolicy: rules.some((rule) => typeof rule.policy === "function") };
 }
 
 /** @type {typeof Api.requestLimiter} */
@@ -220,4 +210,4 @@ function requestLimiter(settings) {
   };
 }
 
-module.exports = { admitter, failure, requestLimiter, wasSeen };
+module.exports = { admitter, failure, requestLimiter };

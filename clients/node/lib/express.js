@@ -7,7 +7,6 @@ const { middleware } = require("./middleware.js");
 
 /** @type {Framework} */
 const EXPRESS = {
-  setsLength: false,
   raw: (response) => response,
   route: (request) => request.route?.path,
   setHeaders(response, headers) {

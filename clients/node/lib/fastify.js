@@ -8,7 +8,6 @@ const { middleware } = require("./middleware.js");
 
 /** @type {Framework} */
 const FASTIFY = {
-  setsLength: true,
   raw: (reply) => reply.raw,
   route: (request) => request.routeOptions?.url,
   setHeaders(reply, headers) {

@@ -9,6 +9,14 @@ const SENDING_METHODS = ["writeHead", "flushHeaders", "write", "end"];
 const HEADER_METHODS = ["setHeader", "appendHeader", "removeHeader"];
 /** The headers of a replaced response that say nothing about its content. */
 const KEPT_HEADERS = /^(access-control-|vary$|connection$)/;
+/**
+ * `write` asks its caller to wait only after this many bytes. They exceed the buffer of any stream below, so that stream emits the
+ * `drain` itself. Compression moves the listeners to a stream of its own, where no event of the response would reach them.
+ */
+const MAX_HELD_BYTES = 256 * 1024;
+
+/** The responses whose lower layers are sending, and may call the response's own methods for that. */
+const sending = new WeakSet();
 
 /** @returns {never} */
 function refuseHeader() {
@@ -36,6 +44,21 @@ function applyHead(response, [status, message, given]) {
   }
 }
 
+/**
+ * Throws as Node would, while the application can still handle the error.
+ * @param {string} name
+ * @param {any[]} args
+ * @param {number} status
+ * @returns {void}
+ */
+function validate(name, [chunk], status) {
+  if (!(status >= 100 && status < 1000)) throw new RangeError(`Invalid status code: ${status}`);
+  const hasChunk = name === "write" || (name === "end" && chunk && typeof chunk !== "function");
+  if (hasChunk && typeof chunk !== "string" && !ArrayBuffer.isView(chunk)) throw new TypeError("a response's chunk must be a string or bytes");
+}
+
+/** @typedef {(status: number) => (() => void) | undefined} OnStart */
+
 class HeldResponse {
   #response;
   /** @type {"waiting" | "held" | "released" | "replaced"} */
@@ -43,20 +66,19 @@ class HeldResponse {
   /** @type {Record<string, Function>} */
   #methods = {};
   /**
-   * The calls that were held back. `write` asks its caller to wait, which bounds them as a slow connection would.
+   * The calls that were held back.
    * @type {{ name: string, args: any[] }[]}
    */
   #calls = [];
   /** @type {[string, PropertyDescriptor | undefined][]} */
   #shadowed = [];
   #hasEnded = false;
-  /** Whether the methods below this wrapper are calling each other. */
-  #isSending = false;
+  #heldBytes = 0;
   #status = 0;
 
   /**
    * @param {any} response
-   * @param {(status: number) => boolean} onStart If it returns true, it must call `release` or `replace` in a later task.
+   * @param {OnStart} onStart To hold the response, it returns a function, which must lead to `release` or `replace` in a later task.
    */
   constructor(response, onStart) {
     this.#response = response;
@@ -64,7 +86,8 @@ class HeldResponse {
       const method = (this.#methods[name] = response[name]);
       response[name] = (/** @type {any[]} */ ...args) => {
         if (this.#state === "waiting") this.#start(name, args, onStart);
-        return this.#state === "released" || this.#isSending ? method.apply(response, args) : this.#hold(name, args);
+        const passes = this.#state === "released" || (this.#state === "replaced" && sending.has(response));
+        return passes ? method.apply(response, args) : this.#hold(name, args);
       };
     }
   }
@@ -80,22 +103,25 @@ class HeldResponse {
     response.statusCode = this.#status;
     for (const [name, value] of Object.entries(headers)) response.setHeader(name, value);
     let mayWrite = false;
-    for (const { name, args } of this.#calls.splice(0)) {
-      const result = this.#methods[name].apply(response, name === "writeHead" ? [this.#status] : args);
-      if (name === "write") mayWrite = result;
-    }
-    if (mayWrite && !this.#hasEnded) response.emit("drain");
+    this.#send(() => {
+      for (const { name, args } of this.#calls.splice(0)) {
+        const result = this.#methods[name].apply(response, name === "writeHead" ? [this.#status] : args);
+        if (name === "write") mayWrite = result;
+      }
+    });
+    if (this.#hasEnded) return;
+    // Compression had nothing to flush when the application asked it to, as after a server-sent event.
+    response.flush?.();
+    if (mayWrite && this.#heldBytes >= MAX_HELD_BYTES) response.emit("drain");
   }
 
   /**
-   * Sends `refusal`, and discards all that the application writes. The order and the spelling of its headers are those of the
-   * limiter after authentication, or they would tell a guesser that a token is right.
+   * Sends `refusal`, and discards all that the application writes.
    * @param {Api.Rejected} refusal
    * @param {Record<string, unknown>} earlierHeaders The headers from before authentication.
-   * @param {boolean} setsLength Whether the framework sets `Content-Length` itself.
    * @returns {void}
    */
-  replace({ status, headers, body }, earlierHeaders, setsLength) {
+  replace({ status, headers, body }, earlierHeaders) {
     const response = this.#response;
     this.#leave("replaced");
     for (const name of response.getHeaderNames()) {
@@ -106,39 +132,51 @@ class HeldResponse {
       if (value !== undefined && now !== value && (now === undefined || !KEPT_HEADERS.test(name))) response.setHeader(name, value);
     }
     for (const [name, value] of Object.entries(headers)) response.setHeader(name, value);
-    if (setsLength) response.setHeader("content-length", new TextEncoder().encode(body).length);
-    // After `removeHeader`, Node would send the body in chunks.
-    else response._removedContLen = false;
+    response.setHeader("content-length", new TextEncoder().encode(body).length);
     response.statusCode = status;
     // HTTP/2 has no status message, and warns of its use.
     if (!response.stream) response.statusMessage = undefined;
-    // Later middleware, such as compression, must not add headers for a body that it never sees.
-    const { writeHead } = response;
-    response.writeHead = this.#methods.writeHead;
-    this.#isSending = true;
-    try {
-      this.#methods.end.call(response, body);
-    } finally {
-      this.#isSending = false;
-      response.writeHead = writeHead;
+    // Earlier middleware adds a session's cookie when the headers are written, and that would sign a guesser in.
+    response.removeHeader("set-cookie");
+    for (const name of ["setHeader", "appendHeader"]) {
+      const method = response[name];
+      response[name] = (/** @type {any[]} */ ...args) => (/^set-cookie$/i.test(args[0]) ? response : method.apply(response, args));
     }
+    // Later middleware, such as compression, must not add headers for a body that it never sees.
+    response.writeHead = this.#methods.writeHead;
+    this.#send(() => this.#methods.end.call(response, body));
     for (const { name, args } of this.#calls.splice(0)) this.#hold(name, args);
+  }
+
+  /** @param {() => void} action */
+  #send(action) {
+    sending.add(this.#response);
+    try {
+      action();
+    } finally {
+      sending.delete(this.#response);
+    }
   }
 
   /**
    * @param {string} name
    * @param {any[]} args
-   * @param {(status: number) => boolean} onStart
+   * @param {OnStart} onStart
    */
   #start(name, args, onStart) {
     const response = this.#response;
     this.#status = name === "writeHead" ? args[0] : response.statusCode;
-    if (!onStart(this.#status)) {
+    const onHeld = onStart(this.#status);
+    if (!onHeld) {
       this.#state = "released";
       return;
     }
-    this.#state = "held";
+    validate(name, args, this.#status);
     if (name === "writeHead") applyHead(response, args);
+    this.#state = "held";
+    onHeld();
+    // As Node does, so that later middleware can add its headers while that is allowed.
+    if (name === "write" || name === "flushHeaders") response.writeHead(this.#status);
     this.#shadow("headersSent", { value: true });
     this.#shadow("writableEnded", { get: () => this.#hasEnded });
     for (const method of HEADER_METHODS) this.#shadow(method, { value: refuseHeader, writable: true });
@@ -154,7 +192,9 @@ class HeldResponse {
     if (this.#state === "held" && !this.#hasEnded && !isRepeatedHead) this.#calls.push({ name, args });
     else if (typeof args.at(-1) === "function") globalThis.setImmediate(args.at(-1));
     this.#hasEnded ||= name === "end";
-    return name === "write" ? false : this.#response;
+    if (name !== "write") return this.#response;
+    this.#heldBytes += args[0]?.length ?? 0;
+    return this.#state === "held" && this.#heldBytes < MAX_HELD_BYTES;
   }
 
   /**

@@ -7,10 +7,10 @@ const { ABANDON } = require("./client.js");
 const { flag } = require("./options.js");
 const { sleep } = require("./time.js");
 const { uncheckedLimiter } = require("./unchecked.js");
+const { visitOf } = require("./visits.js");
 
 /**
  * @typedef {object} Framework
- * @property {boolean} setsLength Whether `refuse` sets `Content-Length`, or leaves that to Node.
  * @property {(response: any) => any} raw Returns the response of `node:http`.
  * @property {(request: any) => unknown} route Returns the pattern of the route that has matched, if one has.
  * @property {(response: any, headers: Record<string, string>) => void} setHeaders
@@ -41,6 +41,8 @@ function limiter(factory, settings, framework, otherOptions) {
   return async (request, response) => {
     const admission = await steps.admit(request, response);
     const { decision } = admission;
+    // An error would make the framework close the connection, and lose the answer that is held back.
+    if (!admission.allowed && visitOf(request).isAnswered) return false;
     try {
       framework.setHeaders(response, admission.headers);
       if (!admission.allowed) {

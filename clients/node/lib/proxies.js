@@ -43,13 +43,16 @@ function trustsEveryone(request) {
 function warnOfProxies(request, ip) {
   const forwarded = request.headers?.["x-forwarded-for"];
   if (typeof forwarded !== "string" || !ip) return;
-  if (ip === request.socket?.remoteAddress) {
-    const last = forwarded.slice(forwarded.lastIndexOf(",") + 1).trim();
+  if (INTERNAL.test(ip)) {
+    const entries = forwarded.split(",").map((entry) => entry.trim());
+    const isPeer = ip === request.socket?.remoteAddress;
     // A listed proxy can have a caller on its own machine.
-    if (!last || last === ip || !INTERNAL.test(ip)) return;
-    warn(PROCESS, "unlisted proxy", `${ip} sends X-Forwarded-For but is not a trusted proxy, so its callers share one limit; list it in ${SETTING}`);
-    return;
+    const forwards = isPeer ? !["", ip].includes(entries.at(-1) ?? "") : entries.indexOf(ip) > 0;
+    if (forwards) {
+      warn(PROCESS, "unlisted proxy", `${ip} sends X-Forwarded-For but is not a trusted proxy, so its callers share one limit; list it in ${SETTING}`);
+    }
   }
+  if (ip === request.socket?.remoteAddress) return;
   const application = Object.getPrototypeOf(request) ?? PROCESS;
   if (!verdicts.has(application)) verdicts.set(application, trustsEveryone(request));
   if (!verdicts.get(application)) return;

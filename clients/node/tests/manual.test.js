@@ -68,6 +68,20 @@ test("the examples compile with the settings of tsc --init", async (context) => 
     }
   });
 
+  await context.test("a sign-in refunds a right password, and blocks after the last wrong one", async () => {
+    const { signIn } = await import(path.join(project, "sign-in.js"));
+    const attempt = async (allowed, isRight, remaining) => {
+      const steps = [];
+      const step = (name, result) => async () => steps.push(name) && result;
+      const client = { checkAll: step("checkAll", { allowed }), check: step("check", { remaining }), refund: step("refund"), block: step("block") };
+      return [await signIn(client, "kim", "192.0.2.7", step("verify", isRight)), ...steps];
+    };
+    assert.deepEqual(await attempt(false, true), [429, "checkAll"]);
+    assert.deepEqual(await attempt(true, true), [200, "checkAll", "verify", "refund"]);
+    assert.deepEqual(await attempt(true, false, 1), [401, "checkAll", "verify", "check"]);
+    assert.deepEqual(await attempt(true, false, 0), [401, "checkAll", "verify", "check", "block"]);
+  });
+
   await context.test("the fetch handler limits the address that its proxy saw", async () => {
     const handle = (await import(path.join(project, "handler.js"))).createHandler(grantingOnce());
     for (const [index, address] of callers.entries()) {

@@ -6,7 +6,7 @@ const { test } = require("node:test");
 const { setImmediate: nextTurn } = require("node:timers/promises");
 const express = require("express");
 const Fastify = require("fastify");
-const { expressMiddleware, fastifyHook } = require("..");
+const { expressMiddleware, fastifyHook, requestLimiter } = require("..");
 const { warn } = require("../lib/warn.js");
 const { serve } = require("./cluster.js");
 const { captureWarnings } = require("./warnings.js");
@@ -70,6 +70,35 @@ test("a sign-in, a router's path and a failing function raise no warning, and fe
   assert.deepEqual([warnings, skip.mock.callCount()], [[], 20 + 3]);
 });
 
+test("a limit that never finds its key is reported at the tenth token, unless it has applied or is for other routes", async (context) => {
+  const cases = [
+    [{ limits: [PER_USER] }, "", 1],
+    [{ ...PER_USER, key: (request) => request.user.id }, "", 1],
+    [{ limits: [PER_USER] }, "?user=ann", 0],
+    [{ limits: [{ policy: "search", key: (request) => request.auth, skip: () => true }] }, "", 0],
+    [{ limits: [PER_USER], skip: () => true }, "", 0],
+  ];
+  const signIn = (request, _, next) => Object.assign(request, { auth: "ann", user: request.query.user }) && next();
+  for (const [options, firstQuery, expected] of cases) {
+    const warnings = freshLog(context);
+    const url = await serve(context, express().use(signIn, expressMiddleware({ client: granting(), ...options }), (_, response) => response.end()));
+    await visit(`${url}/${firstQuery}`);
+    for (let count = 0; count < 10; count++) {
+      assert.deepEqual(warnings, []);
+      await visit(url, { headers: { authorization: "ann" } });
+    }
+    assert.deepEqual(warnings.map((line) => /"per-user" has never found its key.*request\.auth/.test(line)), Array(expected).fill(true));
+  }
+});
+
+test("a missing address is reported, unless the caller has hung up", async (context) => {
+  const warnings = freshLog(context);
+  const limit = requestLimiter({ client: granting(), policy: "p" });
+  assert.deepEqual([(await limit({ socket: { destroyed: true } })).status, warnings], [400, []]);
+  await limit({ socket: { destroyed: false } });
+  assert.match(warnings.join(), /Unix socket/);
+});
+
 const PROXIED = {
   Express: (context, trusted) =>
     serve(context, express().set("trust proxy", trusted).use(expressMiddleware({ client: granting(), policy: "p" }), authenticate)),
@@ -89,6 +118,9 @@ for (const [name, start] of Object.entries(PROXIED)) {
       [true, "192.0.2.7", ["has replaced the peer"]],
       ["127.0.0.1", "198.51.100.1, 192.0.2.7", []],
       ["127.0.0.1", "127.0.0.1", []],
+      ["127.0.0.1", "192.0.2.7, 10.1.1.1", ["not a trusted proxy"]],
+      ["127.0.0.1", "10.1.1.1", []],
+      ["127.0.0.1, 10.0.0.0/8", "192.0.2.7, 10.1.1.1", []],
       [(_, hop) => hop < 2, "198.51.100.1, 192.0.2.7", []],
     ];
     for (const [trusted, forwarded, expected] of cases) {

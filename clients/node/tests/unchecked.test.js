@@ -3,6 +3,7 @@
 
 const assert = require("node:assert/strict");
 const { once } = require("node:events");
+const { readFileSync } = require("node:fs");
 const http = require("node:http");
 const { Readable } = require("node:stream");
 const { text } = require("node:stream/consumers");
@@ -13,6 +14,7 @@ const { NestFactory } = require("@nestjs/core");
 const { FastifyAdapter } = require("@nestjs/platform-fastify");
 const compression = require("compression");
 const express = require("express");
+const session = require("express-session");
 const Fastify = require("fastify");
 const { QuorateError, expressMiddleware, fastifyHook, nestGuard, requestLimiter } = require("..");
 const { serve } = require("./cluster.js");
@@ -135,7 +137,8 @@ for (const [name, start] of APPLICATIONS) {
     }
     assert.deepEqual([served.mock.callCount(), warnings], [1, []]);
 
-    assert.equal((await send(`${url}/open`)).status, 429);
+    assert.deepEqual([(await send(`${url}/open`)).status, warnings], [429, []]);
+    assert.equal((await send(`${url}/open`, { headers: RIGHT })).status, 429);
     assert.match(warnings.join("\n"), /^quorate: the route GET \S*\/open was served without a check[^\n]*$/);
   });
 }
@@ -175,20 +178,72 @@ for (const [way, answer] of Object.entries(ANSWERS)) {
   });
 }
 
-test("compression works on either side of the limiter", async (context) => {
-  const client = stub();
-  const limit = expressMiddleware(outer(client));
-  for (const stack of [[compression(), limit], [limit, compression()]]) {
-    const url = await serve(context, express().use(stack, (_, response) => response.status(401).send(BIG)));
-    client.outcome = "allow";
-    const held = await fetch(url);
-    assert.deepEqual([held.headers.get("content-encoding"), await held.text()], ["gzip", BIG]);
-    client.outcome = "deny";
-    assert.equal((await (await fetch(url)).json()).status, 429);
+/** Returns all orders of `items`. */
+const orders = (items) => (items.length < 2 ? [items] : items.flatMap((item, at) => orders(items.toSpliced(at, 1)).map((rest) => [item, ...rest])));
+const sessions = () => session({ secret: "s", resave: false, saveUninitialized: true });
+const HUGE = BIG.repeat(10);
+
+test("no order of compression, sessions and two limiters hangs, or lets a refusal carry a cookie", { timeout: 60_000 }, async (context) => {
+  captureWarnings(context);
+  const [first, second] = [stub(), stub()];
+  const limiters = [expressMiddleware(outer(first)), expressMiddleware({ ...outer(second), policy: "other" })];
+  const bodies = { "/text": BIG, "/short": "abc", "/long": HUGE, "/unchecked.test.js": readFileSync(require.resolve("./unchecked.test.js"), "utf8") };
+  for (const stack of orders([compression(), sessions(), ...limiters])) {
+    const app = express()
+      .use(stack, express.static(__dirname))
+      .get("/text", (_, response) => response.send(BIG))
+      .get("/short", (_, response) => Readable.from(["a", "b", "c"]).pipe(response.type("text")))
+      .get("/long", (_, response) => Readable.from(Array(10).fill(BIG)).pipe(response.type("text")));
+    const url = await serve(context, app);
+    for (const [route, body] of Object.entries(bodies)) {
+      [first.outcome, second.outcome] = ["allow", "allow"];
+      const served = await fetch(url + route, { headers: { "accept-encoding": "gzip" } });
+      assert.deepEqual([served.headers.get("content-encoding"), served.headers.has("set-cookie")], ["gzip", true]);
+      assert.ok((await served.text()) === body, route);
+      for (const outcomes of [["allow", "deny"], ["deny", "allow"]]) {
+        [first.outcome, second.outcome] = outcomes;
+        const refusal = await fetch(url + route);
+        assert.deepEqual([refusal.status, refusal.headers.get("set-cookie"), (await refusal.json()).status], [429, null, 429]);
+      }
+    }
   }
 });
 
+test("an event that was flushed while the response was held arrives", { timeout: 60_000 }, async (context) => {
+  const app = express().use(compression(), expressMiddleware(outer(stub())), (_, response) => {
+    response.type("text/event-stream").write("data: 1\n\n");
+    response.flush();
+  });
+  const reader = (await fetch(await serve(context, app))).body.getReader();
+  assert.equal(await new Response((await reader.read()).value).text(), "data: 1\n\n");
+  await reader.cancel();
+});
+
+test("neither a session nor a header of authentication shows that a token is right", async (context) => {
+  const client = stub("deny");
+  const authenticate = (request, response, next) => {
+    if (request.headers.authorization !== "right") throw new Error("malformed token");
+    request.user = request.session.user = "ann";
+    response.set("x-user", "ann");
+    next();
+  };
+  for (const stack of orders([compression(), sessions(), expressMiddleware(outer(client))])) {
+    const url = await serve(context, express().set("env", "test").use(stack, authenticate, expressMiddleware(inner(client))));
+    const right = await send(url, { headers: RIGHT });
+    assert.deepEqual([right.status, await send(url, { headers: WRONG })], [429, right]);
+  }
+});
+
+test("a denial of the user alone keeps the cookie that authentication has renewed", async (context) => {
+  const limits = [{ policy: "user", allowed: false }, { policy: "address", allowed: true }];
+  const client = { checkAll: async () => ({ allowed: false, limits, headers: {}, problem: { status: 429 } }) };
+  const authenticate = (request, response, next) => response.cookie("id", (request.user = "ann")) && next();
+  const { status, headers } = await fetch(await behindOuter(context, client, authenticate, expressMiddleware(inner(client))));
+  assert.deepEqual([status, headers.get("set-cookie")], [429, "id=ann; Path=/"]);
+});
+
 test("a response that may follow work is charged but kept, and a plain preflight is free", async (context) => {
+  const warnings = captureWarnings(context);
   const client = stub("deny");
   const url = await behindOuter(context, client, (request, response) => {
     if (request.url === "/throws") throw new Error("failed");
@@ -197,8 +252,12 @@ test("a response that may follow work is charged but kept, and a plain preflight
   const visit = async (method, route, headers) => [(await send(url + route, { method, headers })).status, client.checks.splice(0).length];
   const preflight = { origin: "https://app.example.com", "access-control-request-method": "GET" };
   assert.deepEqual(await visit("POST", "/201"), [201, 1]);
-  assert.deepEqual(await visit("GET", "/throws"), [500, 1]);
-  assert.deepEqual(await visit("POST", "/302"), [429, 1]);
+  assert.deepEqual(await visit("GET", "/throws"), [429, 1]);
+  assert.match(warnings.join(), /a POST request that its limit refuses was served without a check/);
+  assert.deepEqual(await visit("POST", "/302"), [302, 1]);
+  assert.deepEqual(await visit("POST", "/400"), [429, 1]);
+  assert.deepEqual(await visit("POST", "/503"), [429, 1]);
+  assert.deepEqual(await visit("GET", "/302"), [429, 1]);
   assert.deepEqual(await visit("HEAD", "/200"), [429, 1]);
   assert.deepEqual(await visit("OPTIONS", "/204", preflight), [204, 0]);
   assert.deepEqual(await visit("OPTIONS", "/401", preflight), [429, 1]);
@@ -226,10 +285,66 @@ test("a held response looks sent, and a later answer does not change it", async 
   assert.deepEqual([status, body, seen], [401, "no", [true, true]]);
 });
 
-test("a request that the inner limiter has skipped is not checked", async (context) => {
-  const client = stub("deny");
-  const url = await behindOuter(context, client, expressMiddleware({ client, policy: "p", skip: () => true }), (_, response) => response.end());
-  assert.deepEqual([(await send(url)).status, client.checks], [200, []]);
+test("only a check of the same policy, or a refusal, switches the limiter off for 401 and 403", async (context) => {
+  const cases = [
+    [{ policy: "global" }, 401, ["global", "address"]],
+    [{ policy: "global" }, 403, ["global", "address"]],
+    [{ policy: "global" }, 404, ["global"]],
+    [{ policy: "global" }, 200, ["global"], /served without a check of "address"/],
+    [{ policy: "global" }, 401, ["global"], undefined, () => "address"],
+    [{ policy: "address" }, 401, ["address"]],
+    [{ policy: "address", skip: () => true }, 401, ["address"]],
+    [{ policy: "address", skip: () => true }, 200, []],
+    [{ policy: () => undefined }, 403, ["address"]],
+    [{ policy: "address", ifUnchecked: true }, 401, ["address"]],
+  ];
+  for (const [options, status, checks, warning = /^$/, policy = "address"] of cases) {
+    for (const isFirst of [true, false]) {
+      const [client, warnings] = [stub(), captureWarnings(context)];
+      const stack = [expressMiddleware({ client, ...options }), expressMiddleware({ ...outer(client), policy })];
+      const url = await serve(context, express().use(isFirst ? stack : stack.toReversed(), (_, response) => response.sendStatus(status)));
+      assert.deepEqual([(await send(url)).status, client.checks], [status, checks]);
+      assert.match(warnings.join(), warning);
+    }
+  }
+});
+
+test("a request that was answered during authentication is charged once, and its handler does not run", async (context) => {
+  const [client, handler] = [stub(), context.mock.fn()];
+  const timeOut = (request, response, next) => {
+    response.sendStatus(503);
+    request.user = "ann";
+    next();
+  };
+  const url = await behindOuter(context, client, timeOut, expressMiddleware(inner(client)), handler);
+  assert.deepEqual([(await send(url)).status, client.checks, handler.mock.callCount()], [503, ["address"], 0]);
+});
+
+test("a response that Node would refuse reaches the error handler", async (context) => {
+  const client = stub();
+  const faults = [(response) => response.writeHead(302, { location: "\n" }), (response) => response.writeHead(7), (response) => response.end(404)];
+  for (const fault of faults) {
+    const url = await behindOuter(context, client, (_, response) => fault(response));
+    assert.deepEqual([(await send(url)).status, client.checks.splice(0)], [500, ["address"]]);
+  }
+});
+
+test("the limiter warns if it stands after authentication", async (context) => {
+  const [client, warnings] = [stub(), captureWarnings(context)];
+  const authenticate = (request, _, next) => (request.auth = "ann") && next();
+  const url = await serve(context, express().use(authenticate, expressMiddleware(outer(client))));
+  await send(url, { headers: { cookie: "id=ann" } });
+  assert.deepEqual(warnings, []);
+  await send(url, { headers: RIGHT });
+  assert.match(warnings.join(), /put it before your authentication/);
+});
+
+test("a browser's cookie for static files raises no warning, and one for a route does", async (context) => {
+  const warnings = captureWarnings(context);
+  const app = Fastify().addHook("onRequest", fastifyHook(outer(stub()))).get("/*", async () => "file").get("/me", async () => "ann");
+  assert.deepEqual([(await app.inject({ url: "/a.css", headers: { cookie: "id=ann" } })).body, warnings], ["file", []]);
+  await app.inject({ url: "/me", headers: { cookie: "id=ann" } });
+  assert.match(warnings.join(), /GET \/me was served without a check/);
 });
 
 test("Fastify's handler gets the decision, and a hijacked reply is checked", async () => {
