@@ -42,6 +42,9 @@ impl<'a> Block<'a> {
         let (duration, deadline) = (block_length(self.duration)?, self.dispatcher.operation_deadline(self.deadline));
         let mut spec = CheckSpec::from(self.limit);
         spec.validate()?;
+        if let Some(error) = self.dispatcher.operation_outage([spec.limits[0].key.as_bytes()], self.deadline) {
+            return Err(error);
+        }
         let answer = self.dispatcher.change_key(&mut spec, KeyChange::Block(duration), deadline).await?.answer;
         let Answer::Decision(decision) = &answer else { return Err(unexpected_response(&answer)) };
         let Some(rest) = decision.limits.first().and_then(|limit| limit.retry_after) else { return Ok(Duration::ZERO) };

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_core::Answer;
+use tokio::time::Instant;
 
 use crate::caps;
 use crate::dispatch::Dispatcher;
@@ -167,10 +168,13 @@ impl<'a> Refund<'a> {
         }
         let dispatcher = Arc::clone(self.dispatcher);
         let refund = async move {
-            match &charge.stored {
-                Some(stored) => dispatcher.refund_stored(stored, deadline).await,
-                None => dispatcher.refund(&charge, is_rollback, dispatcher.operation_deadline(deadline)).await,
+            if let Some(stored) = &charge.stored {
+                return dispatcher.refund_stored(stored, deadline).await;
             }
+            let result = dispatcher.refund(&charge, is_rollback, dispatcher.operation_deadline(deadline)).await;
+            Arc::clone(&dispatcher).repeat_if_unsent(result, deadline, async move {
+                drop(dispatcher.refund(&charge, is_rollback, Instant::now() + caps::BACKGROUND_REFUND_TIMEOUT).await);
+            })
         };
         self.dispatcher.complete_correction(observe::call("refund", None, refund), outage).await
     }

@@ -111,7 +111,17 @@ impl Settle {
         let Settle { dispatcher, mut target, actual, deadline } = self;
         let changed = |changed| Settled { changed, ..Settled::default() };
         let settled = match (&mut target, &actual) {
-            (Target::Receipts(reservation), _) => changed(reservation.correct(actual.as_ref(), deadline).await?),
+            (Target::Receipts(reservation), _) => match reservation.correct(actual.as_ref(), deadline).await {
+                Ok(count) => changed(count),
+                Err(error) => {
+                    let deadline_of_repeat = Some(crate::caps::BACKGROUND_REFUND_TIMEOUT);
+                    return dispatcher.repeat_if_unsent(Err(error), deadline, async move {
+                        if let Target::Receipts(reservation) = &mut target {
+                            drop(reservation.correct(actual.as_ref(), deadline_of_repeat).await);
+                        }
+                    });
+                }
+            },
             (Target::Handle(handle), Some(actual)) => dispatcher.unary(deadline).settle(handle, actual).await?,
             (Target::Handle(handle), None) => changed(dispatcher.unary(deadline).refund_handle(handle).await?),
         };

@@ -121,6 +121,7 @@ struct ShardCheck<'a> {
     pending: Result<PendingCheck, Failure>,
     /// Whether the part's units can make a later check start a block.
     may_block: bool,
+    sent: Instant,
     options: FallbackOptions,
 }
 
@@ -150,7 +151,7 @@ impl<'a> ShardCheck<'a> {
             deadline,
             options.reserve,
         );
-        ShardCheck { spec, peek_spec, pending, may_block, options }
+        ShardCheck { spec, peek_spec, pending, may_block, sent: Instant::now(), options }
     }
 
     /// Waits for the result of the queued command.
@@ -170,7 +171,16 @@ impl<'a> ShardCheck<'a> {
         dispatcher: &Arc<Dispatcher>,
         deadline: Instant,
     ) -> Result<Decision, Failure> {
-        dispatcher.run_refundable(&mut self.spec, deadline, deadline, self.options).await.map_err(Failure::Final)
+        let start = Instant::now();
+        let result = dispatcher.run_refundable(&mut self.spec, deadline, deadline, self.options).await;
+        match &result {
+            Ok(_) if self.may_block => dispatcher.round_trip.record(start.elapsed()),
+            Err(_) if self.may_block && Instant::now() >= deadline => {
+                dispatcher.round_trip.record_miss(deadline - self.sent)
+            }
+            _ => {}
+        }
+        result.map_err(Failure::Final)
     }
 }
 
@@ -196,7 +206,6 @@ impl<'a> ShardResults<'a> {
         deadline: Instant,
         options: FallbackOptions,
     ) -> ShardResults<'a> {
-        let sent = Instant::now();
         // Queue all parts before awaiting the first.
         let parts: Vec<ShardCheck<'_>> = groups
             .into_iter()
@@ -211,8 +220,8 @@ impl<'a> ShardResults<'a> {
                 Some(half) => timeout_at(half, part.outcome()).await.ok(),
                 None => Some(part.outcome().await),
             };
-            if part.may_block && !matches!(outcome, Some(Err(_))) {
-                dispatcher.round_trip.record(sent.elapsed());
+            if part.may_block && part.peek_spec.is_none() && !part.spec.peek && matches!(outcome, Some(Ok(_))) {
+                dispatcher.round_trip.record(part.sent.elapsed());
             }
             match outcome {
                 Some(Ok(peeked)) if part.peek_spec.is_some() && peeked.allowed => {
@@ -220,8 +229,7 @@ impl<'a> ShardResults<'a> {
                 }
                 // A peek starts no block, so a limit with `block_for` has to deny the check itself.
                 Some(Ok(peeked)) if part.peek_spec.is_some() && dispatcher.would_block(&peeked) => {
-                    let outcome = part.charge_after_peek(dispatcher, deadline).await;
-                    results.add(part.spec, outcome);
+                    results.charge(dispatcher, part, Some(peeked), deadline).await;
                 }
                 Some(outcome) => results.add(part.spec, outcome),
                 None => {
@@ -245,6 +253,23 @@ impl<'a> ShardResults<'a> {
                 self.failed.push((part, failure));
             }
         }
+    }
+
+    /// Charges a part after its peek, whose answer is `peeked` if it has been taken. If the charge gets no decision, a
+    /// denial by the peek stands, since the second round trip must not turn it into a fallback.
+    async fn charge(
+        &mut self,
+        dispatcher: &Arc<Dispatcher>,
+        mut part: ShardCheck<'a>,
+        peeked: Option<Decision>,
+        deadline: Instant,
+    ) {
+        let outcome = part.charge_after_peek(dispatcher, deadline).await;
+        if outcome.is_err() {
+            let peeked = peeked.or_else(|| part.outcome().now_or_never()?.ok());
+            self.decisions.extend(peeked.filter(|peeked| !peeked.allowed));
+        }
+        self.add(part.spec, outcome);
     }
 
     /// Lets each of these `peeks` that has been denied by now stand for its part, if that has failed. The precheck has used
@@ -316,17 +341,16 @@ impl<'a> ShardResults<'a> {
     ) -> Result<(), Error> {
         self.apply_fallback(dispatcher, options)?;
         for (mut part, peeked) in std::mem::take(&mut self.deferred) {
-            let outcome = match peeked {
-                _ if self.should_charge(&part) => part.charge_after_peek(dispatcher, deadline).await,
-                Some(peeked) => Ok(peeked),
+            match peeked {
+                _ if self.should_charge(&part) => self.charge(dispatcher, part, peeked, deadline).await,
+                Some(peeked) => self.add(part.spec, Ok(peeked)),
                 None => match part.outcome().await {
                     Ok(peeked) if part.peek_spec.is_some() && dispatcher.would_block(&peeked) => {
-                        part.charge_after_peek(dispatcher, deadline).await
+                        self.charge(dispatcher, part, Some(peeked), deadline).await;
                     }
-                    outcome => outcome,
+                    outcome => self.add(part.spec, outcome),
                 },
-            };
-            self.add(part.spec, outcome);
+            }
             self.apply_fallback(dispatcher, options)?;
         }
         Ok(())

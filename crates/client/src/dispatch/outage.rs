@@ -62,6 +62,23 @@ impl Dispatcher {
         }
     }
 
+    /// Runs `repeat` in the background if a correction without a `timeout` of its own has waited in vain, and was certainly
+    /// not applied. Its caller cannot repeat it.
+    pub(crate) fn repeat_if_unsent<T>(
+        &self,
+        result: Result<T, Error>,
+        timeout: Option<Duration>,
+        repeat: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<T, Error> {
+        match result {
+            Err(error) if timeout.is_none() && error.kind().is_unavailable() && !error.may_have_charged() => {
+                self.background_refunds.spawn_correction(repeat.boxed());
+                Err(goes_on(error))
+            }
+            result => result,
+        }
+    }
+
     /// Shows the circuit breakers, which see only frames, that a unary call on `limits` is waiting.
     pub(super) fn watch<'a>(&self, limits: impl Iterator<Item = Limit<'a>>) {
         let routes = self.engine.routes.load();

@@ -42,12 +42,13 @@ const AT_ONCE: (Duration, bool) = (Duration::ZERO, false);
 #[tokio::test(start_paused = true)]
 async fn only_the_first_call_of_an_outage_waits() {
     for fault in FAULTS {
-        for kind in 0..4 {
+        for kind in 0..5 {
             let (cluster, client) = connect().await;
             let call = async |id: &str| match kind {
                 0 => client.adjust("quota", "acme", 1).await.map(drop),
                 1 => client.adjust("quota", "acme", 1).request_id(id.to_owned()).await.map(drop),
                 2 => client.reserve("quota", "acme").request_id(id.to_owned()).await.map(drop),
+                3 => client.block("quota", "other", Duration::from_secs(1)).await.map(drop),
                 _ => client.limits().check_refundable(limit("quota", "acme")).await.map(drop),
             };
             call("before").await.unwrap();
@@ -85,13 +86,17 @@ async fn open_breaker_shortens_no_wait_for_an_election() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_cluster_is_no_outage() {
-    let (cluster, client) = connect().await;
-    cluster.set_slow(Duration::from_millis(400));
-    for _ in 0..30 {
-        for _ in 0..6 {
-            assert!(client.check("quota", "acme").await.unwrap().degraded);
+    for latency_ms in [400, 1_050] {
+        let (cluster, client) = connect().await;
+        assert!(!client.check("quota", "acme").await.unwrap().degraded);
+        cluster.set_slow(Duration::from_millis(latency_ms));
+        for _ in 0..3 {
+            for _ in 0..100 {
+                assert!(client.check("quota", "acme").await.unwrap().degraded);
+                sleep(Duration::from_millis(70)).await;
+            }
+            client.adjust("quota", "acme", 0).await.unwrap();
         }
-        client.adjust("quota", "acme", 0).await.unwrap();
     }
 }
 
@@ -139,4 +144,23 @@ async fn corrections_go_on_in_the_background() {
     cluster.set_unavailable(false);
     sleep(Duration::from_secs(2)).await;
     assert_eq!((cluster.remaining("quota", "acme"), cluster.remaining("jobs", "acme")), (Some(97), Some(1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn corrections_that_have_waited_in_vain_go_on_too() {
+    let (cluster, client) = connect().await;
+    let reserve = || client.reserve("quota", "acme").cost(10);
+    let checked = client.check("quota", "acme").cost(10).await.unwrap();
+    let (plain, with_handle) = (reserve().await.unwrap(), reserve().with_handle().await.unwrap());
+    cluster.set_unavailable(true);
+    sleep(Duration::from_millis(10)).await;
+    let failures =
+        tokio::join!(failure(client.refund(checked)), failure(plain.settle(1)), failure(with_handle.settle(2)));
+    for (waited, goes_on) in <[_; 3]>::from(failures) {
+        assert!(waited > Duration::from_millis(2_900) && goes_on);
+    }
+    sleep(Duration::from_secs(3)).await;
+    cluster.set_unavailable(false);
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(cluster.remaining("quota", "acme"), Some(97));
 }

@@ -170,11 +170,23 @@ async fn limit_with_block_for_is_charged_last_only_if_two_round_trips_fit() {
         allowed.then(|| start.elapsed().as_millis() / round_trip.as_millis())
     };
     assert_eq!(round_trips(ROUND_TRIP).await, Some(2));
-    sleep(Duration::from_secs(11)).await;
     assert_eq!(round_trips(ROUND_TRIP * 3).await, None, "this call finds out that the cluster is far away");
     for _ in 0..3 {
         assert_eq!(round_trips(ROUND_TRIP * 3).await, Some(1));
     }
     assert_eq!(round_trips(ROUND_TRIP).await, Some(1));
     assert_eq!(round_trips(ROUND_TRIP).await, Some(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_round_trip_turns_no_denial_into_a_fallback() {
+    for is_blocked in [false, true] {
+        let service = Service::start().await;
+        if is_blocked {
+            service.client.block("login", &service.user, Duration::from_secs(60)).await.unwrap();
+        }
+        service.cluster.set_slow(ROUND_TRIP * 3);
+        let check = service.client.check_all(service.limits("login", 2)).on_unavailable(Fallback::FailOpen);
+        assert!(!check.await.unwrap().allowed, "blocked: {is_blocked}");
+    }
 }

@@ -308,9 +308,10 @@ impl Unary {
                 PooledAttempts { unary: self, route, method, authorization, attempt_timeout, round: None, failures };
             let result = tokio::select! {
                 biased;
-                result = fail_over(&mut attempts) => result?,
+                result = fail_over(&mut attempts) => result,
                 never = watch => never,
             };
+            let result = result.map_err(|error| self.continue_correction(attempts.method.as_ref(), error))?;
             if let Some(route) = &attempts.route {
                 route.record_answer();
             }

@@ -37,15 +37,9 @@ impl Unary {
             Some(keys) => dispatcher.outage_error(keys, wait),
             None => dispatcher.total_outage_error(wait),
         }?;
-        match method {
-            Method::Refund(_) | Method::RefundCheck(_) | Method::Settle(_) | Method::Release(_) => {
-                let correction = self.detached(method.clone(), caps::BACKGROUND_REFUND_TIMEOUT);
-                dispatcher.background_refunds.spawn_correction(correction.boxed());
-                return Some(goes_on(outage));
-            }
-            // Its sender repeats it in the background.
-            Method::GiveUp(_) => return Some(outage.charged(true)),
-            _ => {}
+        // The sender of a give-up repeats it in the background.
+        if let Method::GiveUp(_) = method {
+            return Some(outage.charged(true));
         }
         // The endpoints may be reachable where the nodes' own addresses are not. The answer to a peek then ends the silence.
         let limits = limits_of(method);
@@ -55,7 +49,25 @@ impl Unary {
             let peek = v1::LimitsCheckRequest { limits, peek: true, ..Default::default() };
             self.connections.pool.runtime.spawn(self.detached(Method::Check(peek), wait));
         }
-        Some(outage)
+        Some(self.continue_correction(Some(method), outage))
+    }
+
+    /// Repeats `method` in the background, if it is a correction with the default wait that has failed for an outage. Returns
+    /// the error for its caller.
+    pub(super) fn continue_correction(&self, method: Option<&Method>, error: Error) -> Error {
+        let Some(method @ (Method::Refund(_) | Method::RefundCheck(_) | Method::Settle(_) | Method::Release(_))) =
+            method
+        else {
+            return error;
+        };
+        match &self.dispatcher {
+            Some(dispatcher) if self.default_wait.is_some() && error.kind().is_unavailable() => {
+                let correction = self.detached(method.clone(), caps::BACKGROUND_REFUND_TIMEOUT);
+                dispatcher.background_refunds.spawn_correction(correction.boxed());
+                goes_on(error)
+            }
+            _ => error,
+        }
     }
 
     /// Returns a call whose result no caller gets.

@@ -81,7 +81,9 @@ impl ShardSender {
             InternalKind::Probe if self.is_slow => caps::INTERNAL_FRAME_TIMEOUT.max(ctx.slow_call_threshold),
             InternalKind::Open | InternalKind::Probe | InternalKind::Close => caps::INTERNAL_FRAME_TIMEOUT,
         };
-        let budget = Some(to_micros(timeout));
+        // A late response to a probe still shows that calls with a longer wait would succeed.
+        let budget = if kind == InternalKind::Probe { timeout.max(caps::LIMITS_TIMEOUT) } else { timeout };
+        let budget = Some(to_micros(budget));
         let head =
             FrameHead { tag: ctx.next_tag(), shard: self.shard, epoch: ctx.epoch, budget, ..FrameHead::default() };
         let attempt = Attempt::new(node, generation, head.tag, ctx.now, self.switch_timeout(node, ctx));

@@ -23,6 +23,11 @@ enum Action {
     Fail(Failure),
 }
 
+/// Returns whether the shard has executed a command of the frame that `answer` is for.
+fn has_result(answer: &v1::FrameAnswer) -> bool {
+    unpack_answer(answer).is_ok_and(|results| results.iter().any(|result| matches!(result.outcome, Outcome::Answer(_))))
+}
+
 impl ShardSender {
     pub(crate) fn on_response(&mut self, node: NodeId, answer: &v1::FrameAnswer, ctx: &mut SendContext<'_>) {
         match answer.error.as_ref().map(v1::Error::code) {
@@ -41,6 +46,8 @@ impl ShardSender {
                 && answer.error.is_none()
             {
                 self.record_response(attempt, ctx);
+            } else if self.breaker.is_open() && has_result(answer) {
+                self.queue.gate.start_silence(ctx.now);
             }
             return;
         };
