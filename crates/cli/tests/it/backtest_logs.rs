@@ -612,6 +612,13 @@ fn condition_selects_a_route_in_every_format() {
 }
 
 #[test]
+fn condition_matches_escaped_text() {
+    let urls = ["/खोज", "/%E0%A4%96%E0%A5%8B%E0%A4%9C?q=1", r"/\xE0\xA4\x96\xE0\xA5\x8B\xE0\xA4\x9C", "/%FF"];
+    let rows = urls.iter().zip('a'..).map(|(url, key)| format!("2026-03-02T12:00:00Z,{key},{url}\n"));
+    assert_eq!(selected_keys(&format!("time,user,url\n{}", rows.collect::<String>()), "--where url=/खोज"), "abc");
+}
+
+#[test]
 fn conditions_have_alternatives_wildcards_and_negation() {
     for (conditions, keys) in [
         ("url=/search*", "abcd"),

@@ -41,8 +41,10 @@ pub const CLIENT_COUNT_MAX_LAG: Duration = Duration::from_secs(6);
 pub const CLIENT_COUNT_PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 /// Maximum size of the note in a false-positive report.
 pub const REPORT_NOTE_BYTES: usize = 1_024;
-/// Minimum interval between log lines about false-positive reports.
+/// Mean interval between log lines about false-positive reports, once a burst is used up.
 pub const REPORT_LOG_INTERVAL: Duration = Duration::from_secs(1);
+/// The false-positive reports that are logged at once.
+pub(crate) const REPORT_LOG_BURST: u32 = 100;
 /// Maximum size of a gRPC message from or to a client.
 pub const CLIENT_MESSAGE_BYTES: usize = 4 << 20;
 

@@ -28,7 +28,8 @@ struct State {
     counts: BTreeMap<String, u64>,
     /// The policy version at the time of the last report.
     version: PolicyVersion,
-    logged_at: Option<Instant>,
+    /// The time from which a whole burst may be logged again.
+    recovers_at: Option<Instant>,
     unlogged: u64,
 }
 
@@ -72,13 +73,15 @@ impl Reports {
 }
 
 impl State {
-    /// Logs at most one report per second, so that a flood of reports cannot flood the log.
+    /// Logs a burst of reports, and then one per second, so that a flood of reports cannot flood the log.
     fn log(&mut self, report: &v1::FalsePositiveReport, now: Instant) {
-        if self.logged_at.is_some_and(|logged_at| now < logged_at + caps::REPORT_LOG_INTERVAL) {
+        let recovers_at = self.recovers_at.unwrap_or(now).max(now) + caps::REPORT_LOG_INTERVAL;
+        if recovers_at > now + caps::REPORT_LOG_INTERVAL * caps::REPORT_LOG_BURST {
             self.unlogged += 1;
             return;
         }
-        self.logged_at = Some(now);
+        self.recovers_at = Some(recovers_at);
+        let not_logged_before = std::mem::take(&mut self.unlogged);
         let receipt = report.receipt.unwrap_or_default();
         tracing::info!(
             policies = report.policies.join(" "),
@@ -87,7 +90,7 @@ impl State {
             term = receipt.term,
             index = receipt.index,
             place = receipt.place,
-            not_logged_before = std::mem::take(&mut self.unlogged),
+            not_logged_before,
             "a caller reported a denial as a false positive"
         );
     }
@@ -133,6 +136,15 @@ mod tests {
             reports.record(&report(&["b"]), &in_force(version, &["b"])).unwrap();
             assert_eq!(reports.counts().len(), counted, "with version {version}");
         }
+    }
+
+    #[test]
+    fn burst_of_reports_is_logged_and_a_flood_is_not() {
+        let (mut state, now) = (State::default(), Instant::now());
+        (0..103).for_each(|_| state.log(&report(&["a"]), now));
+        assert_eq!(state.unlogged, 3);
+        (0..3).for_each(|_| state.log(&report(&["a"]), now + caps::REPORT_LOG_INTERVAL));
+        assert_eq!(state.unlogged, 2);
     }
 
     #[tokio::test]

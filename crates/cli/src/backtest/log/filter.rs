@@ -2,6 +2,7 @@
 //!
 //! A mistyped value would change the results without a sign, so each value must match some request.
 
+use percent_encoding::percent_decode_str;
 use quorate_core::text::escape;
 use serde::Serialize;
 
@@ -59,6 +60,14 @@ fn matches(pattern: &str, value: &str) -> bool {
     }
 }
 
+/// Returns `value` without the escapes `%E0` and `\xE0`, in which logs write other scripts. Returns `None` if it has none.
+fn unescaped(value: &str) -> Option<String> {
+    if !value.contains(['%', '\\']) {
+        return None;
+    }
+    Some(percent_decode_str(&value.replace("\\x", "%")).decode_utf8().ok()?.into_owned())
+}
+
 /// Returns whether `text` equals `pattern`, in which each `*` stands for any characters.
 fn matches_wildcards(pattern: &str, text: &str) -> bool {
     let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == text };
@@ -92,9 +101,10 @@ impl Tracked {
         }
         let uppercase = self.condition.ignores_case.then(|| value.to_ascii_uppercase());
         let value = uppercase.as_deref().unwrap_or(value);
+        let unescaped = unescaped(value);
         let mut is_match = false;
         for (pattern, was_matched) in self.condition.patterns.iter().zip(&mut self.was_matched) {
-            if matches(pattern, value) {
+            if matches(pattern, value) || unescaped.as_ref().is_some_and(|value| matches(pattern, value)) {
                 *was_matched = true;
                 is_match = true;
             }

@@ -45,7 +45,7 @@ fn note_with_key(key: &str, note: &str) -> Result<String, Error> {
     if note.len() > Admin::NOTE_BYTES {
         return Err(Error::invalid(format!("the note has {} bytes; the maximum is {}", note.len(), Admin::NOTE_BYTES)));
     }
-    let mut text = format!("key={key:?}");
+    let mut text = format!("key=\"{}\"", key.replace('\\', "\\\\").replace('"', "\\\""));
     let room = REPORT_NOTE_BYTES - note.len() - 1;
     if text.len() > room {
         while text.len() + CUT.len() > room {
@@ -64,6 +64,7 @@ mod tests {
     #[test]
     fn longest_key_is_cut_and_the_note_stays_whole() {
         assert_eq!(note_with_key("a\"b", "case 1").unwrap(), r#"key="a\"b" case 1"#);
+        assert_eq!(note_with_key("राहुल", "").unwrap(), r#"key="राहुल""#);
         assert_eq!(note_with_key("alice", "").unwrap(), r#"key="alice""#);
         let (key, note) = ("é".repeat(512), "n".repeat(512));
         assert_eq!(note_with_key(&key, &note).unwrap(), format!("key=\"{}…\" {note}", "é".repeat(251)));
