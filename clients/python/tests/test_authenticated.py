@@ -291,7 +291,7 @@ bare = pytest.mark.parametrize("build", [bare_wsgi, lazy_wsgi, bare_asgi])
         ("POST", 401, 429),
         ("POST", 302, 302),
         ("POST", 201, 201),
-        ("GET", 503, 503),
+        ("POST", 503, 429),
     ],
 )
 def test_unchecked_response_is_replaced_unless_work_may_be_done(
@@ -316,6 +316,20 @@ def test_unchecked_exception_is_charged(build: Any, fake: FakeCluster, client: C
     with pytest.raises(ZeroDivisionError):
         build(client, 500).get("/")
     assert fake.granted("two", ADDRESS) == 1
+
+
+def test_authentication_that_raises_is_limited_like_a_refusal(client: Client) -> None:
+    app = fastapi.FastAPI()
+    app.get("/")(lambda: 1 / 0)
+    app.add_middleware(quorate.asgi.RateLimitMiddleware, client=client, **OUTER)
+    assert statuses(TestClient(app, client=(ADDRESS, 1), raise_server_exceptions=False), 3) == [500, 500, 429]
+
+
+@pytest.mark.parametrize(("status", "third"), [(200, 200), (404, 404), (401, 429)])
+def test_exemption_before_authentication_frees_no_refusal(client: Client, status: int, third: int) -> None:
+    app = quorate.asgi.RateLimitMiddleware(fastapi.Response(None, status), client, "monthly", skip=lambda _: True)
+    web = TestClient(quorate.asgi.RateLimitMiddleware(app, client, **OUTER), client=(ADDRESS, 1))
+    assert statuses(web, 3) == [status, status, third]
 
 
 @bare

@@ -15,7 +15,6 @@ from django.http import HttpResponse
 from django.test import override_settings
 from django.views import View
 from fastapi.requests import HTTPConnection
-from fastapi.responses import FileResponse, StreamingResponse
 from fastapi.testclient import TestClient
 from flask.views import MethodView
 from starlette.testclient import WebSocketDenialResponse
@@ -103,21 +102,6 @@ def test_preflight_is_charged_if_a_view_runs(client: Client, django_site: Any) -
         assert preflights(drf(limit(), **members)) == expected
         view = type("Page", (View,), members).as_view()
         assert preflights(django_site(quorate.django.middleware(**limit()), view=view)) == expected
-
-
-@pytest.mark.parametrize(("url", "status", "billed"), [("/task", 200, 1), ("/stream", 200, 1), ("/file", 500, 0)])
-def test_dependency_refunds_only_until_the_response_starts(
-    fake: FakeCluster, client: Client, tmp_path: Path, url: str, status: int, billed: int
-) -> None:
-    def task(tasks: fastapi.BackgroundTasks) -> None:
-        tasks.add_task(lambda: 1 / 0)
-
-    app = dependency({"client": client, "policy": "monthly", "key": lambda _: "ann", "refund_on": [500]}).app
-    app.get("/task")(task)
-    app.get("/stream")(lambda: StreamingResponse(str(1 / number) for number in (1, 0)))
-    app.get("/file")(lambda: FileResponse(tmp_path / "missing"))
-    assert TestClient(app, raise_server_exceptions=False).get(url).status_code == status
-    assert fake.remaining("monthly", "ann") == 5000 - billed
 
 
 @pytest.mark.parametrize("is_limited", [True, False])

@@ -18,7 +18,7 @@ from ._log import SETUP_INTERVAL_SECONDS, Warnings
 from ._native import Decision, Permit, Responder
 from ._run import Steps
 from ._types import Key, Limit, Seconds, listed, spec_of
-from ._unchecked import MARK, Mark, cors_headers, is_preflight, is_replaceable, settle
+from ._unchecked import MARK, Mark, cors_headers, is_preflight, is_replaceable, mark_exempt, mark_rejected
 
 Request = TypeVar("Request")
 T = TypeVar("T")
@@ -238,8 +238,11 @@ class Guard(Generic[Request]):
         """Checks the request's limits, and serves a leaky bucket's delay. Returns None if there is none to check."""
         # If a function raises, as authentication may, the request is still unchecked.
         limits = yield from self._limits(request, context)
-        if not isinstance(limits, list):
-            settle(context)
+        if limits is None:
+            mark_exempt(context)
+            return None
+        if isinstance(limits, Rejected):
+            mark_rejected(context)
             return limits
         if not limits:
             return None
@@ -255,10 +258,10 @@ class Guard(Generic[Request]):
                 self._warn("cannot check the policy %s: %s; it has no fallback", " and ".join(policies), error)
             elif not isinstance(error, CostAboveMaxError):
                 self._warn("cannot check the policy %s: %s", " and ".join(policies), error)
-            settle(context)
+            mark_rejected(context)
             return Rejected(*self._responder.failed(policies, error._failure))
         if not decision.allowed:
-            settle(context, decision)
+            mark_rejected(context, decision)
             # A review would take the limits that were not granted for ones that were left out.
             context.pop(REVIEWS, None)
             return Rejected(*self._responder.denied(decision))
@@ -275,7 +278,7 @@ class Guard(Generic[Request]):
 
     def _has_seen(self, mark: Mark) -> bool:
         policy = self._fixed_policy
-        return mark.is_settled or (bool(mark.granted) if policy is None else policy in mark.granted)
+        return mark.is_rejected or (bool(mark.granted) if policy is None else policy in mark.granted)
 
     def lets_response_pass(self, mark: Mark) -> bool:
         """Returns whether `check_response` has nothing to do, whatever the response is."""
@@ -298,8 +301,9 @@ class Guard(Generic[Request]):
         is_served = status < 300
         if is_served and is_preflight(context):
             return headers
-        if mark.granted and status not in (401, 403):
-            if is_served and not (self._skip is not None and (yield from _call(self._skip, request))):
+        if (mark.granted or mark.is_exempt) and status not in (401, 403):
+            is_suspect = is_served and not mark.is_exempt
+            if is_suspect and not (self._skip is not None and (yield from _call(self._skip, request))):
                 self.warn_of_setup(
                     "a request was served without a check of the policy %s, so a right token passes where a wrong one "
                     "gets 429; add that policy to the limiter that has checked %s",
@@ -312,7 +316,7 @@ class Guard(Generic[Request]):
             return headers
         is_kept = isinstance(verdict, Rejected) and not is_replaceable(context, status)
         name = own_name(handler)
-        if (is_served and name) or (is_kept and status < 500):
+        if (is_served and name) or is_kept:
             self.warn_of_setup(
                 "a request for %s was served without a check before its handler; give the route a limiter, or "
                 "exempt it with `skip`",

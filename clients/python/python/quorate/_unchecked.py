@@ -5,7 +5,8 @@
                      └── checks, unless the mark is set ◄─┘
 
 So a request makes one check, and one that an inner limit denies costs its address nothing. An inner limiter
-that grants a request under other policies may stand before authentication, so a 401 or 403 after it is checked too.
+that exempts a request, or grants it under other policies, may stand before authentication. So a 401 or 403 after it
+is checked too.
 """
 
 from collections.abc import Iterable, Mapping
@@ -25,18 +26,24 @@ _CREDENTIAL_HEADERS = {"authorization", "cookie"}
 class Mark:
     """What limiters have done with a request. It is an object, because middleware may pass on a copy of the scope."""
 
-    # Whether a limiter has exempted or rejected the request.
-    is_settled = False
+    is_exempt = False
+    is_rejected = False
     # The policies under which limiters have granted it.
     granted: tuple[str, ...] = ()
     # The decision of the limiter that has denied the request.
     denial: Decision | None = None
 
 
-def settle(context: Mapping[str, Any], denial: Decision | None = None) -> None:
-    """Tells the outer limiter, if there is one, that the request is exempt or rejected."""
+def mark_exempt(context: Mapping[str, Any]) -> None:
+    """Tells the outer limiter, if there is one, that the request is exempt."""
     if mark := context.get(MARK):
-        mark.is_settled, mark.denial = True, mark.denial if denial is None else denial
+        mark.is_exempt = True
+
+
+def mark_rejected(context: Mapping[str, Any], denial: Decision | None = None) -> None:
+    """Tells the outer limiter, if there is one, that the request is rejected."""
+    if mark := context.get(MARK):
+        mark.is_rejected, mark.denial = True, mark.denial if denial is None else denial
 
 
 def method_of(context: Mapping[str, Any]) -> str:
@@ -56,7 +63,7 @@ def is_preflight(context: Mapping[str, Any]) -> bool:
 
 def is_replaceable(context: Mapping[str, Any], status: int) -> bool:
     """Returns whether a rejection may replace the response. Otherwise the caller must learn that work may be done."""
-    return 400 <= status < 500 or (200 <= status < 400 and method_of(context) in ("GET", "HEAD"))
+    return status >= 400 or (status >= 200 and method_of(context) in ("GET", "HEAD"))
 
 
 def cors_headers(headers: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:

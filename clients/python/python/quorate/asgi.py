@@ -73,9 +73,9 @@ class RateLimitMiddleware:
         limits: In place of `policy`, `key`, `cost` and `also`, a function of the scope that returns a list of `Limit`s.
             They are charged together or not at all. An item may be None, and an empty list exempts the request.
         if_unchecked: Whether to let the request pass, and to check it when its response starts, but only if no limiter
-            further in has seen it, as when authentication has refused it. A grant under other policies does not
-            count if the status is 401 or 403. A denial replaces a status from 400 to 499, or the success or redirect of
-            a GET or HEAD. A CORS preflight that succeeds is not charged.
+            further in has seen it, as when authentication has refused it. An exemption, or a grant under other
+            policies, does not count if the status is 401 or 403. A denial replaces a status from 400 up, or any response
+            to a GET or HEAD. A CORS preflight that succeeds is not charged.
         skip: A function of the scope that returns whether to pass the request without a check, as for a health probe.
             No other function runs for such a request, and it gets no decision.
         key: A function of the scope that returns the key. None gets 400. The default is the client's IP address.
@@ -189,7 +189,10 @@ class RateLimitMiddleware:
 
         async def charge_if_silent() -> None:
             if not has_responded:
-                await finish_steps(self._guard.check_response(scope, scope, 500, []))
+                result = await finish_steps(self._guard.check_response(scope, scope, 500, []))
+                # Authentication that raises must not tell a wrong token from a right one.
+                if isinstance(result, Rejected) and scope["type"] == "http":
+                    await _reject(scope, send, result)
 
         try:
             await self._app(scope, receive, send_checked)

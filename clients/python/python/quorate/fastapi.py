@@ -55,17 +55,6 @@ def _status(error: Exception) -> int:
     return error.status_code if isinstance(error, StarletteException) else 500
 
 
-def _has_response_started() -> bool:
-    """Returns whether the current request's response has started, as it has when a background task fails.
-
-    A dependency cannot see the response. Starlette's wrapper around the route, which is on the stack, keeps track.
-    """
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_globals.get("__name__") != "starlette._exception_handler":
-        frame = frame.f_back
-    return frame is not None and frame.f_locals.get("response_started") is True
-
-
 def _signature(limits: Callable[..., object]) -> inspect.Signature:
     """Returns a signature for `RateLimit.__call__` by which FastAPI solves `limits` and its dependencies first."""
 
@@ -100,7 +89,7 @@ class RateLimit:
 
     The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of the `Request`, or of the
     `WebSocket` in a handshake. FastAPI adds no headers to a `Response` that the route builds itself. A dependency
-    does not see the response, so `refund_on` applies only to exceptions before it starts, as in a failed validation.
+    does not see the response, so `refund_on` applies only to exceptions, such as that of a failed validation.
 
     The function `limits` is itself a dependency, so it runs after the authentication that it depends on. For the
     request, give it an `HTTPConnection`, which FastAPI also passes in a WebSocket's handshake.
@@ -165,7 +154,7 @@ class RateLimit:
                 if isinstance(error, _Rejection):
                     error.add_outer(verdict)
                 # A WebSocket that was served also ends with an exception.
-                if request.scope["type"] == "http" and not _has_response_started():
+                if request.scope["type"] == "http":
                     await finish_steps(self._guard.conclude(verdict, _status(error)))
                 raise
             finally:

@@ -16,7 +16,7 @@ from ._guard import DECISION, Admitted, Also, Guard, Limits, Rejected, combined,
 from ._late_keys import REVIEWS, review
 from ._run import wait_for_steps
 from ._types import Key, Seconds
-from ._unchecked import MARK, is_preflight, settle
+from ._unchecked import MARK, is_preflight, mark_exempt
 
 __all__ = ["RateLimit", "client_address"]
 
@@ -127,7 +127,7 @@ class RateLimit:
                 return None
             view = app.view_functions.get(request.endpoint or "")
             if (request.endpoint or "").rpartition(".")[2] == "static" and own_name(view) is None:
-                settle(request.environ)
+                mark_exempt(request.environ)
                 return None
             if request.method == "OPTIONS" and getattr(request.url_rule, "provide_automatic_options", False):
                 return None if is_preflight(request.environ) else self._check()

@@ -165,10 +165,13 @@ impl ClientIp {
             }
             Source::List(name, syntax) => {
                 let mut found = (peer, Some(Unknown::Missing));
-                for hop in from_the_right(&request.headers, name, *syntax) {
+                let mut hops = from_the_right(&request.headers, name, *syntax);
+                while let Some(hop) = hops.next() {
                     let Some(hop) = hop else { return (found.0, Some(Unknown::Unreadable)) };
                     found = (Some(hop), None);
                     if !self.trusts(hop) {
+                        let is_proxy = is_private(hop) && hops.next().is_some();
+                        found.1 = is_proxy.then_some(Unknown::Untrusted);
                         break;
                     }
                 }

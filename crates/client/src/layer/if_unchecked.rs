@@ -8,32 +8,21 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http::header::{ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, COOKIE, ORIGIN, VARY};
-use http::{Method, Request, Response};
+use http::{HeaderValue, Method, Request, Response};
 use tower_layer::Layer;
 use tower_service::Service;
 
 use super::RateLimitLayer;
 use super::body::ResponseBody;
 use super::rules::Verdict;
+use super::seen::{Mark, Seen};
 use super::service::ResponseFuture;
 use crate::identity::Parts;
 use crate::telemetry::setup::{self, SetupLog};
-
-/// The request extension in which an inner layer notes that it has checked or exempted the request.
-#[derive(Clone, Default)]
-struct Checked(Arc<AtomicBool>);
-
-/// Tells an outer [`IfUnchecked`] that `request` needs no further check.
-pub(super) fn mark_checked(request: &Parts) {
-    if let Some(Checked(is_checked)) = request.extensions.get() {
-        is_checked.store(true, Ordering::Relaxed);
-    }
-}
 
 /// A tower `Layer` that limits only the requests that no inner layer has checked. Created by
 /// [`RateLimitLayer::if_unchecked`].
@@ -49,28 +38,29 @@ impl IfUncheckedLayer {
     }
 
     /// Checks a request that has been answered with `response`. Returns the rejection to send in its place, if any.
-    async fn check<R>(&self, request: &Parts, response: &mut Response<R>) -> Option<Response<Bytes>> {
+    async fn check<R>(&self, request: &Parts, seen: Seen, response: &mut Response<R>) -> Option<Response<Bytes>> {
         let (status, rules) = (response.status(), &self.limits.rules);
-        if status.is_success() && is_preflight(request) {
+        let grpc_status = response.headers().get("grpc-status").map(HeaderValue::as_bytes);
+        let has_failed = status.as_u16() >= 400 || grpc_status.is_some_and(|code| code != b"0");
+        let is_served = status.is_success() && !has_failed;
+        if is_served && is_preflight(request) {
             return None;
         }
-        let is_refusal = status.is_redirection() || status.is_client_error() || is_grpc_refusal(response);
+        // An inner layer may stand before authentication too.
+        let is_refused = matches!(status.as_u16(), 401 | 403) || matches!(grpc_status, Some(b"7" | b"16"));
+        if seen != Seen::Never && !is_refused {
+            if seen == Seen::WithoutPolicy && is_served {
+                self.warn(request);
+            }
+            return None;
+        }
         let is_read = matches!(request.method, Method::GET | Method::HEAD);
-        let is_served = status.is_success() && !is_refusal;
         // A public page is limited by its address, which is no mistake.
-        if is_served
-            && (!is_read || request.headers.contains_key(AUTHORIZATION))
-            && let Some(before) = self.unchecked_log.sample()
-        {
-            tracing::warn!(
-                target: setup::TARGET,
-                path = ?request.uri.path(),
-                before,
-                "a request was served without a check of its limits; put a RateLimitLayer before its route, or skip it"
-            );
+        if is_served && (!is_read || request.headers.contains_key(AUTHORIZATION)) {
+            self.warn(request);
         }
         match rules.check_request(request).await {
-            Verdict::Reject(mut rejection) if is_refusal || (is_served && is_read) => {
+            Verdict::Reject(mut rejection) if has_failed || is_read => {
                 for (name, value) in response.headers() {
                     if name == VARY || name.as_str().starts_with("access-control-") {
                         rejection.headers_mut().append(name, value.clone());
@@ -78,11 +68,25 @@ impl IfUncheckedLayer {
                 }
                 return Some(rejection);
             }
-            Verdict::Pass(Some((decided, _)), _) => rules.add_headers(&decided, response),
             // The work may be done, and a 429 would make the caller repeat it.
-            Verdict::Reject(_) | Verdict::Pass(None, _) => {}
+            Verdict::Reject(_) => self.warn(request),
+            Verdict::Pass(Some((decided, _)), _) => rules.add_headers(&decided, response),
+            Verdict::Pass(None, _) => {}
         }
         None
+    }
+
+    fn warn(&self, request: &Parts) {
+        if let Some(before) = self.unchecked_log.sample() {
+            tracing::warn!(
+                target: setup::TARGET,
+                policy = &*self.limits.rules.first.policy,
+                path = ?request.uri.path(),
+                before,
+                "a request was served without a check of this policy; put a RateLimitLayer that has it before the \
+                 route, or skip the route"
+            );
+        }
     }
 }
 
@@ -94,11 +98,6 @@ fn is_preflight(request: &Parts) -> bool {
         && has(ACCESS_CONTROL_REQUEST_METHOD)
         && !has(AUTHORIZATION)
         && !has(COOKIE)
-}
-
-/// Returns whether `response` has the gRPC status `PERMISSION_DENIED`, `UNIMPLEMENTED` or `UNAUTHENTICATED`.
-fn is_grpc_refusal<R>(response: &Response<R>) -> bool {
-    response.headers().get("grpc-status").is_some_and(|code| matches!(code.as_bytes(), b"7" | b"12" | b"16"))
 }
 
 impl<S> Layer<S> for IfUncheckedLayer {
@@ -139,19 +138,22 @@ where
 
     fn call(&mut self, request: Request<Q>) -> Self::Future {
         let (mut parts, body) = request.into_parts();
-        let Checked(is_checked) = parts.extensions.get_or_insert_default::<Checked>().clone();
-        let request = (!self.layer.limits.rules.is_skipped(&parts)).then(|| parts.clone());
+        let rules = &self.layer.limits.rules;
+        let request = (!rules.is_skipped(&parts)).then(|| parts.clone());
+        let mark = Mark::insert(&mut parts, rules.choose_policy.is_none().then(|| Arc::clone(&rules.first.policy)));
         let (layer, response) = (self.layer.clone(), self.inner.call(Request::from_parts(parts, body)));
         ResponseFuture(Box::pin(async move {
             let mut result = response.await;
-            if let Some(request) = request.filter(|_| !is_checked.load(Ordering::Relaxed)) {
+            let seen = mark.seen();
+            if let Some(request) = request.filter(|_| seen != Seen::Covered) {
                 match &mut result {
                     Ok(response) => {
-                        if let Some(rejection) = Box::pin(layer.check(&request, response)).await {
+                        if let Some(rejection) = Box::pin(layer.check(&request, seen, response)).await {
                             return Ok(rejection.map(ResponseBody::rejected));
                         }
                     }
-                    Err(_) => drop(Box::pin(layer.limits.rules.check_request(&request)).await),
+                    Err(_) if seen == Seen::Never => drop(Box::pin(layer.limits.rules.check_request(&request)).await),
+                    Err(_) => {}
                 }
             }
             Ok(result?.map(|body| ResponseBody::passed(body, None)))

@@ -66,6 +66,7 @@ mod rejection;
 mod responder;
 mod responses;
 mod rules;
+mod seen;
 mod service;
 mod windows;
 
@@ -416,9 +417,11 @@ impl RateLimitLayer {
     /// Turns this layer into one that checks only the requests that no inner layer has checked or skipped. Put it outside your
     /// authentication, with a limit per address, so that wrong credentials and unknown paths are limited too.
     ///
-    /// The check is made once the service has responded. A rejection replaces a status from 300 to 499, a refusal in gRPC, and
-    /// a success of `GET` or `HEAD`. Any other response is kept, because its work may be done. A CORS preflight that
+    /// The check is made once the service has responded. A rejection replaces a status from 400 up, a refusal in gRPC, and
+    /// any response to `GET` or `HEAD`. Any other response is kept, because its work may be done. A CORS preflight that
     /// succeeds is not charged.
+    ///
+    /// Give the inner layer this layer's policy too. Otherwise a right token passes where a wrong one gets 429, which is logged.
     ///
     /// ```
     /// # fn f(client: quorate_client::Client) {

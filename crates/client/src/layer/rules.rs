@@ -11,10 +11,10 @@ use tokio::time::Instant;
 use super::cost::RequestCost;
 use super::decided::Decided;
 use super::dialect::{Dialect, add_headers};
-use super::if_unchecked::mark_checked;
 use super::late_key::LateKey;
 use super::missing_key::MissingKey;
 use super::responses::{self, Denied, NoDecision};
+use super::seen::{Seen, mark};
 use super::windows;
 use crate::calls::check::Check;
 use crate::client::Client;
@@ -174,7 +174,7 @@ impl Rules {
     /// Checks all limits that apply to the request.
     pub(super) async fn check_request(&self, request: &Parts) -> Verdict {
         if self.is_skipped(request) {
-            mark_checked(request);
+            mark(request, |_| Seen::Skipped);
             return pass_skipped(request);
         }
         let chosen = self.choose_policy.as_ref().and_then(|choose| choose(request));
@@ -195,9 +195,14 @@ impl Rules {
         if spec.limits.is_empty() {
             return if is_shadowed { pass_undecided(Error::invalid(NO_KEY)) } else { Verdict::Pass(None, None) };
         }
+        if !self.shadow {
+            mark(request, |outer| {
+                let has_policy = outer.is_none_or(|outer| spec.limits.iter().any(|limit| limit.policy == outer));
+                if has_policy { Seen::Covered } else { Seen::WithoutPolicy }
+            });
+        }
         let mut check = Check::new(&self.client.dispatcher, spec);
         if !self.shadow {
-            mark_checked(request);
             check = check.refund_if_late();
         }
         if let Some(id) = self.request_id.as_ref().and_then(|choose| choose(request)) {
@@ -212,10 +217,14 @@ impl Rules {
         if let Some(fallback) = self.on_unavailable {
             check = check.on_unavailable(fallback);
         }
-        match check.await {
+        let verdict = match check.await {
             Ok(decision) => self.handle_decision(request, first, decision),
             Err(error) => self.handle_error(request, first, error),
+        };
+        if let Verdict::Reject(_) = verdict {
+            mark(request, |_| Seen::Covered);
         }
+        verdict
     }
 
     /// Returns the limit to check for `rule`, or `None` if the request has no usable key.

@@ -11,6 +11,7 @@ use tower::{Layer as _, ServiceExt as _, service_fn};
 
 const POLICIES: &str = "policy = [
     { name = 'address', algorithm = 'fixed_window', limit = 1, window = '1d' },
+    { name = 'wide', algorithm = 'fixed_window', limit = 100, window = '1d' },
     { name = 'search', algorithm = 'fixed_window', limit = 0, window = '1d' },
 ]";
 
@@ -38,8 +39,8 @@ async fn respond(outer: &RateLimitLayer, request: Request<()>, status: u16, head
 
 #[tokio::test(start_paused = true)]
 async fn denial_replaces_only_responses_without_work() {
-    let cases = [("GET", 401, 429), ("POST", 302, 429), ("POST", 404, 429), ("GET", 200, 429), ("POST", 201, 201)];
-    for (method, status, second) in cases.into_iter().chain([("GET", 500, 500)]) {
+    let cases = [("GET", 401, 429), ("POST", 404, 429), ("POST", 500, 429), ("GET", 200, 429), ("GET", 302, 429)];
+    for (method, status, second) in cases.into_iter().chain([("POST", 201, 201), ("POST", 303, 303)]) {
         let (cluster, _, outer) = connect().await;
         assert_eq!(respond(&outer, request(method, &[]), status, &[]).await.status(), status);
         assert_eq!(cluster.granted("address", "everyone"), 1);
@@ -91,4 +92,18 @@ async fn error_of_the_service_is_charged() {
     let service = outer.if_unchecked().layer(service_fn(async |_: Request<()>| Err::<Response<()>, _>("refused")));
     assert_eq!(service.oneshot(request("GET", &[])).await.unwrap_err(), "refused");
     assert_eq!(cluster.granted("address", "everyone"), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_layer_before_authentication_does_not_free_wrong_tokens() {
+    for is_skipped in [false, true] {
+        let (cluster, client, outer) = connect().await;
+        let early = RateLimitLayer::new(client, "wide").key(Everyone).skip(move |_| is_skipped);
+        for (status, seen_by_caller, asked) in [(200, 200, 0), (404, 404, 0), (401, 401, 1), (403, 429, 2)] {
+            let handler = service_fn(move |_| std::future::ready(Response::builder().status(status).body(())));
+            let service = outer.clone().if_unchecked().layer(early.layer(handler));
+            assert_eq!(service.oneshot(request("GET", &[])).await.unwrap().status(), seen_by_caller);
+            assert_eq!(cluster.asked("address", "everyone"), asked, "{status}");
+        }
+    }
 }

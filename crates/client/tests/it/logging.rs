@@ -267,6 +267,11 @@ async fn private_peer_that_forwards_addresses_is_logged() {
         assert_eq!(client.identify(&request), client.identify(&request));
         assert_eq!(log.take("not a trusted proxy").len(), warnings, "{peer}");
     }
+    for (chain, warnings) in [("192.0.2.1, 172.18.0.2", 1), ("172.18.0.2", 0), ("172.18.0.2, 192.0.2.1", 0)] {
+        let request = Request::get("/").extension(Peer("10.0.0.5:1".parse().unwrap())).header("x-forwarded-for", chain);
+        ClientIp::trusted(["10.0.0.0/8"]).unwrap().identify(&request.body(()).unwrap().into_parts().0).unwrap();
+        assert_eq!(log.take("not a trusted proxy").len(), warnings, "{chain}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -302,15 +307,23 @@ async fn optional_key_is_logged_only_if_credentials_never_yield_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn write_that_no_layer_has_checked_is_logged() {
+async fn request_that_escapes_the_outer_limit_is_logged() {
     let (log, _guard) = Log::capture();
     let client = FakeCluster::from_toml(POLICIES).unwrap().connect().await.unwrap();
-    let outer = RateLimitLayer::new(client, "seen").key(Everyone).if_unchecked();
-    let service = outer.layer(tower::service_fn(async |_| Ok::<_, std::io::Error>(Response::new(()))));
-    for (method, warnings) in [("GET", 0), ("POST", 1), ("POST", 0)] {
-        service.clone().oneshot(Request::builder().method(method).body(()).unwrap()).await.unwrap();
-        assert_eq!(log.take("served without a check").len(), warnings, "{method}");
-    }
+    let layer = |policy| RateLimitLayer::new(client.clone(), policy).key(Everyone);
+    let warnings = async |outer, inner: RateLimitLayer, method: &str, status: u16| {
+        let handler = tower::service_fn(move |_| std::future::ready(Response::builder().status(status).body(())));
+        let service = layer(outer).if_unchecked().layer(inner.layer(handler));
+        service.oneshot(Request::builder().method(method).body(()).unwrap()).await.unwrap();
+        log.take("served without a check").len()
+    };
+    let absent = || layer("seen").only_if(|_| false);
+    assert_eq!(warnings("seen", absent(), "GET", 200).await, 0);
+    assert_eq!(warnings("seen", absent(), "POST", 200).await, 1);
+    assert_eq!(warnings("seen", layer("seen"), "POST", 200).await, 0);
+    assert_eq!(warnings("one", layer("seen"), "GET", 200).await, 1, "the inner layer lacks the outer one's policy");
+    assert_eq!(warnings("one", absent(), "POST", 303).await, 0, "authentication may redirect");
+    assert_eq!(warnings("one", absent(), "POST", 303).await, 1, "the denial cannot be enforced");
 }
 
 #[tokio::test(start_paused = true)]
