@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_core::Answer;
-use tokio::time::Instant;
+use smallvec::SmallVec;
 
-use crate::caps;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::adjust::KeyChange;
 use crate::error::{Error, unexpected_response};
 use crate::telemetry::observe;
-use crate::types::charge::{Charge, ShardCharge};
+use crate::types::charge::Charge;
 use crate::types::check_spec::{CheckSpec, Limit};
 
 /// A call that clears a key's usage. Created by [`Client::reset`](crate::Client::reset); nothing is sent until it is
@@ -161,22 +160,22 @@ impl<'a> Refund<'a> {
     }
 
     async fn run(self) -> Result<usize, Error> {
-        let Refund { charge, mut deadline, is_rollback, .. } = self;
-        let outage = self.dispatcher.operation_outage(charge.parts.iter().map(ShardCharge::key), deadline);
-        if outage.is_some() {
-            deadline = Some(caps::BACKGROUND_REFUND_TIMEOUT);
-        }
-        let dispatcher = Arc::clone(self.dispatcher);
-        let refund = async move {
-            if let Some(stored) = &charge.stored {
-                return dispatcher.refund_stored(stored, deadline).await;
-            }
-            let result = dispatcher.refund(&charge, is_rollback, dispatcher.operation_deadline(deadline)).await;
-            Arc::clone(&dispatcher).repeat_if_unsent(result, deadline, async move {
-                drop(dispatcher.refund(&charge, is_rollback, Instant::now() + caps::BACKGROUND_REFUND_TIMEOUT).await);
-            })
+        let Refund { dispatcher, charge, deadline, is_rollback } = self;
+        let keys: SmallVec<_> = charge.parts.iter().map(|part| part.key().into()).collect();
+        let start = |deadline| {
+            let dispatcher = Arc::clone(dispatcher);
+            let refund = async move {
+                match &charge.stored {
+                    Some(stored) => dispatcher.refund_stored(stored, deadline).await,
+                    None => dispatcher.refund(&charge, is_rollback, dispatcher.operation_deadline(deadline)).await,
+                }
+            };
+            observe::call("refund", None, refund)
         };
-        self.dispatcher.complete_correction(observe::call("refund", None, refund), outage).await
+        if deadline.is_some() || keys.is_empty() {
+            return dispatcher.background_refunds.complete(start(deadline)).await;
+        }
+        dispatcher.complete_correction(keys, |time| start(Some(time))).await
     }
 }
 

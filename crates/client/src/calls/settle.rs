@@ -88,17 +88,13 @@ impl Settle {
         }
     }
 
-    async fn complete(mut self) -> Result<(Settled, Target), Error> {
+    async fn complete(self) -> Result<(Settled, Target), Error> {
         let dispatcher = Arc::clone(&self.dispatcher);
-        let mut outage = None;
-        if let Target::Receipts(reservation) = &self.target {
-            let keys = reservation.decision.limits.iter().map(|limit| limit.key.as_bytes());
-            outage = dispatcher.operation_outage(keys, self.deadline);
-        }
-        if outage.is_some() {
-            self.deadline = Some(crate::caps::BACKGROUND_REFUND_TIMEOUT);
-        }
-        dispatcher.complete_correction(self.start(), outage).await
+        let (Target::Receipts(reservation), None) = (&self.target, self.deadline) else {
+            return dispatcher.background_refunds.complete(self.start()).await;
+        };
+        let keys = reservation.decision.limits.iter().map(|limit| limit.key.as_bytes().into()).collect();
+        dispatcher.complete_correction(keys, |time| self.deadline(time).start()).await
     }
 
     /// Keeps the call from being compiled in each crate that awaits it.
@@ -111,17 +107,7 @@ impl Settle {
         let Settle { dispatcher, mut target, actual, deadline } = self;
         let changed = |changed| Settled { changed, ..Settled::default() };
         let settled = match (&mut target, &actual) {
-            (Target::Receipts(reservation), _) => match reservation.correct(actual.as_ref(), deadline).await {
-                Ok(count) => changed(count),
-                Err(error) => {
-                    let deadline_of_repeat = Some(crate::caps::BACKGROUND_REFUND_TIMEOUT);
-                    return dispatcher.repeat_if_unsent(Err(error), deadline, async move {
-                        if let Target::Receipts(reservation) = &mut target {
-                            drop(reservation.correct(actual.as_ref(), deadline_of_repeat).await);
-                        }
-                    });
-                }
-            },
+            (Target::Receipts(reservation), _) => changed(reservation.correct(actual.as_ref(), deadline).await?),
             (Target::Handle(handle), Some(actual)) => dispatcher.unary(deadline).settle(handle, actual).await?,
             (Target::Handle(handle), None) => changed(dispatcher.unary(deadline).refund_handle(handle).await?),
         };

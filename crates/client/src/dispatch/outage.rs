@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use tokio::time::Instant;
+use smallvec::SmallVec;
+use tokio::time::{Instant, timeout};
 
 use super::Dispatcher;
 use crate::caps;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::queue::breaker::BreakerGate;
 use crate::queue::routes::Routes;
 use crate::types::check_spec::{CheckSpec, Limit};
@@ -49,34 +50,25 @@ impl Dispatcher {
         if timeout.is_some() { None } else { self.outage_error(keys, self.operation_timeout()) }
     }
 
-    /// Runs `correction` to its end. In an `outage`, the caller gets that error, unless the result needs no waiting.
+    /// Runs a correction of `keys` in frames, whose caller has chosen no deadline. `start` gets the time that it may take.
+    ///
+    /// That time outlasts the caller's wait, because a correction by receipts cannot be repeated.
     pub(crate) async fn complete_correction<T: 'static>(
         &self,
-        correction: BoxFuture<'static, Result<T, Error>>,
-        outage: Option<Error>,
+        keys: SmallVec<[Box<[u8]>; 1]>,
+        start: impl FnOnce(Duration) -> BoxFuture<'static, Result<T, Error>>,
     ) -> Result<T, Error> {
-        let correction = self.background_refunds.complete(correction);
-        match outage {
-            None => correction.await,
-            Some(outage) => correction.now_or_never().unwrap_or_else(|| Err(goes_on(outage))),
+        let wait = self.operation_timeout();
+        let silent_for = |time| self.outage_error(keys.iter().map(|key| &**key), time);
+        let correction = self.background_refunds.complete(start(wait + caps::BACKGROUND_REFUND_TIMEOUT));
+        if let Some(outage) = silent_for(wait) {
+            // A local charge, or a mistake of the caller, needs no waiting.
+            return correction.now_or_never().unwrap_or_else(|| Err(goes_on(outage)));
         }
-    }
-
-    /// Runs `repeat` in the background if a correction without a `timeout` of its own has waited in vain, and was certainly
-    /// not applied. Its caller cannot repeat it.
-    pub(crate) fn repeat_if_unsent<T>(
-        &self,
-        result: Result<T, Error>,
-        timeout: Option<Duration>,
-        repeat: impl Future<Output = ()> + Send + 'static,
-    ) -> Result<T, Error> {
-        match result {
-            Err(error) if timeout.is_none() && error.kind().is_unavailable() && !error.may_have_charged() => {
-                self.background_refunds.spawn_correction(repeat.boxed());
-                Err(goes_on(error))
-            }
-            result => result,
-        }
+        timeout(wait, correction).await.unwrap_or_else(|_| {
+            let late = || Error::new(ErrorKind::Deadline, format!("no response within {wait:?}"));
+            Err(goes_on(silent_for(Duration::ZERO).unwrap_or_else(late)))
+        })
     }
 
     /// Shows the circuit breakers, which see only frames, that a unary call on `limits` is waiting.
@@ -111,6 +103,6 @@ impl Dispatcher {
 
 /// Returns the error of a correction that is not awaited because of `outage`.
 pub(super) fn goes_on(outage: Error) -> Error {
-    let text = "the cluster has been unavailable for some time, so the call goes on in the background";
+    let text = "the cluster has not confirmed the call, which goes on in the background";
     Error::new(outage.kind(), text).charged(true).caused_by(outage)
 }
