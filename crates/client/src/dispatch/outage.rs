@@ -15,19 +15,14 @@ use super::Dispatcher;
 use crate::caps;
 use crate::error::{Error, ErrorKind};
 use crate::queue::breaker::BreakerGate;
-use crate::queue::routes::Routes;
 use crate::types::check_spec::{CheckSpec, Limit};
-
-fn gate<'r>(routes: &'r Routes, key: &[u8]) -> Option<&'r BreakerGate> {
-    Some(&routes.queue(routes.shard_of(key))?.gate)
-}
 
 impl Dispatcher {
     /// Returns the error for a call on `keys`, if one of their shards has been silent for the call's whole `wait`.
     pub(crate) fn outage_error<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>, wait: Duration) -> Option<Error> {
         let routes = self.engine.routes.load();
         let routes = routes.as_ref()?;
-        keys.into_iter().find_map(|key| gate(routes, key)?.error_after(wait))
+        keys.into_iter().find_map(|key| routes.gate_of(key)?.error_after(wait))
     }
 
     /// Like [`outage_error`](Self::outage_error), for a call whose keys are unknown. All shards must be silent.
@@ -79,7 +74,7 @@ impl Dispatcher {
         let wait = caps::BREAKER_OUTAGE.max(self.engine.slow_call_threshold.get()) + caps::BREAKER_WINDOW;
         let deadline = Instant::now() + wait;
         for limit in limits {
-            if gate(routes, limit.key.as_bytes()).is_some_and(|gate| gate.start_watch(deadline))
+            if routes.gate_of(limit.key.as_bytes()).is_some_and(|gate| gate.start_watch(deadline))
                 && let Ok(outcome) = self.submit(&mut CheckSpec::from(limit).peek(), deadline)
             {
                 self.connections.pool.runtime.spawn(outcome.map(drop));
@@ -90,13 +85,16 @@ impl Dispatcher {
     /// Returns whether a unary peek should test if the shard of `key` is silent only to frames. One does so per `wait`.
     pub(super) fn start_unary_probe(&self, key: &[u8], wait: Duration) -> bool {
         let routes = self.engine.routes.load();
-        routes.as_ref().and_then(|routes| gate(routes, key)).is_some_and(|gate| gate.start_probe(Instant::now() + wait))
+        routes
+            .as_ref()
+            .and_then(|routes| routes.gate_of(key))
+            .is_some_and(|gate| gate.start_probe(Instant::now() + wait))
     }
 
     /// Records that the shards of `keys` have answered a unary call.
     pub(super) fn record_unary_answer<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
         if let Some(routes) = self.engine.routes.load().as_ref() {
-            keys.into_iter().filter_map(|key| gate(routes, key)).for_each(BreakerGate::end_silence);
+            keys.into_iter().filter_map(|key| routes.gate_of(key)).for_each(BreakerGate::end_silence);
         }
     }
 }

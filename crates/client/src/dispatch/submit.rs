@@ -76,7 +76,7 @@ impl Dispatcher {
     pub(crate) fn breaker_error(&self, spec: &CheckSpec<'_>) -> Option<Error> {
         let routes = self.engine.routes.load();
         let routes = routes.as_ref()?;
-        spec.limits.iter().find_map(|limit| routes.queue(routes.shard_of(limit.key.as_bytes()))?.gate.error())
+        spec.limits.iter().find_map(|limit| routes.gate_of(limit.key.as_bytes())?.error())
     }
 
     /// Resolves the policies, finds the shard's queue, and calls `go` with the spec, the policy set's version and that

@@ -11,6 +11,7 @@ use quorate_proto::capabilities::Capabilities;
 use quorate_proto::{convert, v1};
 
 use super::Queue;
+use super::breaker::BreakerGate;
 use crate::caps;
 use crate::types::policies::{ClusterTag, Policies};
 use crate::types::topology::{NodeInfo, ShardInfo, Topology};
@@ -62,6 +63,11 @@ impl Routes {
     /// Returns whether the checks of any shard fail fast.
     pub(crate) fn has_open_breaker(&self) -> bool {
         self.queues.iter().any(|(_, queue)| queue.gate.error().is_some())
+    }
+
+    /// Returns the circuit breaker of the shard that owns `key`.
+    pub(crate) fn gate_of(&self, key: &[u8]) -> Option<&BreakerGate> {
+        Some(&self.queue(self.shard_of(key))?.gate)
     }
 
     pub(crate) fn queue(&self, shard: ShardId) -> Option<&Arc<Queue>> {

@@ -52,20 +52,25 @@ impl PolicyLogSamplers {
     /// Records an event for `policy`. If it should be logged, returns the number of events since the last logged one,
     /// including this one; otherwise returns `None`.
     pub(crate) fn sample(&self, policy: PolicyId, now: Instant) -> Option<u64> {
+        self.sample_every(caps::LOG_INTERVAL, policy, now)
+    }
+
+    /// Like [`sample`](Self::sample), but admits one event per `interval`.
+    pub(crate) fn sample_every(&self, interval: Duration, policy: PolicyId, now: Instant) -> Option<u64> {
         let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        let known = all.get(&policy).map(|sampler| sampler.sample(now));
+        let known = all.get(&policy).map(|sampler| sampler.sample_every(interval, now));
         drop(all);
-        known.unwrap_or_else(|| self.insert_and_sample(policy, now)).map(|suppressed| suppressed + 1)
+        known.unwrap_or_else(|| self.insert_and_sample(interval, policy, now)).map(|suppressed| suppressed + 1)
     }
 
     /// Creates the sampler of a policy that is seen for the first time, and records the event in it.
-    fn insert_and_sample(&self, policy: PolicyId, now: Instant) -> Option<u64> {
+    fn insert_and_sample(&self, interval: Duration, policy: PolicyId, now: Instant) -> Option<u64> {
         let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
         if all.len() >= quorate_core::caps::POLICIES && !all.contains_key(&policy) {
             // At this size, most entries belong to deleted policies.
             all.clear();
         }
-        all.entry(policy).or_default().sample(now)
+        all.entry(policy).or_default().sample_every(interval, now)
     }
 }
 

@@ -5,26 +5,22 @@
 //! nginx has ignored it. Callers can forge the header, so it never affects a key.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_client::identity::{ClientIp, Parts};
-use tokio::time::Instant;
+use quorate_http::throttle::Throttle;
 
 const ORIGINAL: &str = "x-original-forwarded-for";
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The time of the latest warning.
 #[derive(Default)]
-pub(super) struct UnlistedProxies(Mutex<Option<Instant>>);
+pub(super) struct UnlistedProxies(Throttle);
 
 impl UnlistedProxies {
     /// Warns if `request` counts under the address of a proxy, at most once per [`LOG_INTERVAL`].
     pub(super) fn observe(&self, request: &Parts, client_ip: &ClientIp) {
         let Some(proxy) = unlisted_proxy(request, client_ip) else { return };
-        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
-            *logged = Some(Instant::now());
+        if self.0.admits_every(LOG_INTERVAL) {
             tracing::warn!(
                 "{proxy} sends X-Forwarded-For but is not a trusted proxy, so its callers share one limit; if it is \
                  your load balancer, list it in nginx's set_real_ip_from"

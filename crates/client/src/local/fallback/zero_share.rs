@@ -1,20 +1,18 @@
 //! Warns, before an outage, that a policy's local share has settled at 0.
 
-use std::sync::{Mutex, PoisonError};
-
-use foldhash::HashMap;
-use quorate_core::{Mode, OnUnavailable, PolicyDef, PolicyId};
+use quorate_core::{Mode, OnUnavailable, PolicyDef};
 use tokio::time::Instant;
 
 use super::share::{LocalShare, scale_policy};
+use crate::caps;
 use crate::telemetry::log_sampler::PolicyLogSamplers;
-use crate::telemetry::setup::{self, SetupLog};
+use crate::telemetry::setup;
 
 #[derive(Debug, Default)]
 pub(super) struct ZeroShares {
     /// Lets one check per second and policy compute the share.
     reviews: PolicyLogSamplers,
-    logs: Mutex<HashMap<PolicyId, SetupLog>>,
+    warnings: PolicyLogSamplers,
 }
 
 impl ZeroShares {
@@ -31,11 +29,7 @@ impl ZeroShares {
         if has_units || limit == 0 {
             return;
         }
-        let mut logs = self.logs.lock().unwrap_or_else(PoisonError::into_inner);
-        if logs.len() >= quorate_core::caps::POLICIES && !logs.contains_key(&policy.id) {
-            logs.clear();
-        }
-        if logs.entry(policy.id).or_default().sample().is_some() {
+        if self.warnings.sample_every(caps::SETUP_LOG_INTERVAL, policy.id, Instant::now()).is_some() {
             tracing::warn!(
                 target: setup::TARGET,
                 policy = policy.name,
