@@ -17,8 +17,8 @@ use super::{DecodeError, Reader, put_optional, put_text};
 use crate::caps;
 use crate::command::{CreditChange, Expiry};
 use crate::ids::Position;
-use crate::limit::lots::{Draw, Format, Lot, Lots, Moment, NEVER, PartialVoid};
-use crate::limit::wallet::{Account, ClosedTotal, Wallet};
+use crate::limit::billing::lots::{Draw, Format, Lot, Lots, Moment, NEVER, PartialVoid};
+use crate::limit::billing::wallet::{Account, ClosedTotal, Wallet};
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
 

@@ -21,7 +21,7 @@ use super::overrides::{get_override, put_override};
 use super::usage::{get_usage, put_usage};
 use super::{DecodeError, Reader, put_optional, put_text};
 use crate::caps;
-use crate::limit::lots::Format;
+use crate::limit::billing::lots::Format;
 use crate::limit::{Charges, Running};
 use crate::limit::{EndedWindow, ForfeitedFraction, HashedOverride, State, StateWithMetadata, UsageRecord, VoidBefore};
 use crate::table::{Entry, Key};

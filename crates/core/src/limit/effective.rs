@@ -5,8 +5,8 @@
 
 use std::borrow::Cow;
 
+use super::billing::lots::Moment;
 use super::forfeited::{ForfeitedFraction, fraction_of};
-use super::lots::Moment;
 use super::state::{State, token_bucket};
 use super::verdict::{LimitStatus, Verdict};
 use crate::answer::LimitAnswer;

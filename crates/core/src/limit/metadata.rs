@@ -8,8 +8,8 @@
 
 use std::sync::Arc;
 
+use super::billing::record::{UsageRecord, earlier};
 use super::forfeited::ForfeitedFraction;
-use super::record::{UsageRecord, earlier};
 use super::state::State;
 use crate::caps;
 use crate::digest::{Hash, Part};

@@ -13,15 +13,15 @@
 //! Each algorithm has its own file. `state` holds a key's state, and these modules pass it to its algorithm: `dispatch`
 //! for checks, `undo` for refunds, settlements and renewals, `adjust` for adjustments and forfeits, `migrate` for policy
 //! changes, and `recovery` for the sweep. They take a key's usage, which `metadata` wraps with its override and block.
-//! `record` and `total` keep its totals there, and `wallet`, `lots` and `credits` its prepaid units.
+//! `billing` keeps its totals and its prepaid units there.
 //! `effective` combines those with a plan, a caller-supplied limit and
 //! the fraction in `forfeited`, and `composite` decides a check of several limits. `pace` is
 //! the arithmetic shared by both buckets, `log` stores sliding logs, and `exact` does all rounding.
 
 mod adjust;
+pub(crate) mod billing;
 mod calendar_window;
 pub(crate) mod composite;
-mod credits;
 mod dispatch;
 mod effective;
 mod exact;
@@ -31,12 +31,10 @@ mod forfeited;
 mod holds;
 mod leaky_bucket;
 mod log;
-pub(crate) mod lots;
 mod metadata;
 mod migrate;
 mod pace;
 mod permits;
-mod record;
 mod recovery;
 mod sliding_counter;
 mod sliding_log;
@@ -44,12 +42,11 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod token_bucket;
-mod total;
 mod undo;
 mod verdict;
-pub(crate) mod wallet;
 
 pub(crate) use adjust::AdjustError;
+pub(crate) use billing::record::{Charges, EndedWindow, Running, UsageRecord};
 pub(crate) use dispatch::SingleOutcome;
 pub(crate) use effective::EffectiveLimit;
 pub(crate) use forfeited::{ForfeitedFraction, fraction_of};
@@ -57,7 +54,6 @@ pub(crate) use holds::{Hold, Holds};
 pub(crate) use log::SlidingLog;
 pub(crate) use metadata::{HashedOverride, StateWithMetadata, VoidBefore};
 pub(crate) use permits::Permits;
-pub(crate) use record::{Charges, EndedWindow, Running, UsageRecord};
 pub(crate) use state::State;
 pub(crate) use token_bucket::HeldBucket;
 pub(crate) use undo::Reservation;

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use super::billing::member::Member;
+use super::billing::plan_codec::put_plan_history;
 use super::forfeit::default_state::DefaultState;
 use super::forfeit::generation::{NO_FORFEIT, PastGeneration};
 use super::forfeit::plan_history::{PlanHistory, anchored};
-use super::member::Member;
-use super::plan_codec::put_plan_history;
 use crate::codec::options::put_past_options;
 use crate::codec::state::put_state;
 use crate::digest::{Hash, Part};

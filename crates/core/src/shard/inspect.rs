@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::Shard;
+use super::billing::listing::Cursor;
 use super::forfeit::shortfall::ForfeitStatus;
 use super::idempotency::Pool;
 use super::keys::shares::{Budget, BudgetUse, MemoryShare, Owner};
-use super::listing::Cursor;
 use crate::caps;
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;

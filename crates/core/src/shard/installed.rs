@@ -15,11 +15,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync;
 
+use super::billing::member::Member;
 use super::forfeit::default_state::DefaultState;
 use super::forfeit::generation::{PastGeneration, catch_up};
 use super::forfeit::plan_history::PlanHistory;
 use super::history::PolicyHistory;
-use super::member::Member;
 use crate::caps;
 use crate::digest::Hash;
 use crate::ids::{PolicyId, Position};

@@ -6,25 +6,21 @@
 //!
 //! - `apply` runs the commands of an entry, `escrow` orders the entries with early grants, and `forfeit` replaces lost
 //!   ones.
-//! - `keys` owns the table and the accounts of its memory. `installed` has the policies, and `assignments` the plans.
+//! - `keys` owns the table and the accounts of its memory. `installed` has the policies.
 //! - `check` evaluates and charges checks, with their `options`, and `blocking` locks keys out.
 //! - `undo` handles refunds, settlements and resets, unless the charge is `void`. A leader completes rollbacks from its
 //!   `recent_charges`.
-//! - `key_commands` adjusts and overrides keys, `plans` and `plan_sync` assign them, `recording` starts their usage
-//!   records, `credits` adds their lots, and `erase` removes them.
+//! - `key_commands` adjusts and overrides keys, and `billing` has their plans, usage records and credits.
 //! - `session` and `idempotency` answer repeats, and `budgets` has the bounds of the memory.
-//! - `inspect`, `listing` and `preview` describe the state, `snapshot` saves and restores it, `split` divides it, and `verify`
-//!   recounts its totals.
+//! - `inspect` describes the state, `snapshot` saves and restores it, `split` divides it, and `verify` recounts its totals.
 
 #[cfg(test)]
 mod amendment_tests;
 mod apply;
-pub(crate) mod assignments;
+pub(crate) mod billing;
 mod blocking;
 pub(crate) mod budgets;
 mod check;
-pub(crate) mod credits;
-pub(crate) mod erase;
 pub(crate) mod escrow;
 pub(crate) mod forfeit;
 pub(crate) mod history;
@@ -33,22 +29,13 @@ pub(crate) mod inspect;
 mod installed;
 mod key_commands;
 pub(crate) mod keys;
-pub(crate) mod listing;
 pub(crate) mod long_step;
 pub(crate) mod lookahead;
-mod member;
 mod options;
-mod plan_codec;
-mod plan_sync;
-mod plans;
-pub(crate) mod preview;
 pub(crate) mod recent_charges;
-mod recording;
-mod scoped_removals;
 mod session;
 pub(crate) mod snapshot;
 mod split;
-mod tag_index;
 #[cfg(test)]
 mod tests;
 mod undo;

@@ -11,7 +11,7 @@ use crate::codec::answer::invalid;
 use crate::command::{Charge, Rollback, ShardCommand};
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
-use crate::limit::lots::Moment;
+use crate::limit::billing::lots::Moment;
 use crate::limit::{Reservation, State};
 use crate::policy::AlgorithmDef;
 use crate::table::Key;

@@ -4,7 +4,7 @@
 //! |---|---|---|---|
 //! | its key was reset | a [reset record](super::keys::resets) | does nothing | charges only the overrun |
 //! | its key's algorithm, window or rate changed | the key's state, or else its assignment, plan or policy | does nothing | charges only the overrun |
-//! | its key was [erased](super::erase) | a tombstone | does nothing | does nothing |
+//! | its key was [erased](super::billing::erase) | a tombstone | does nothing | does nothing |
 //! | it was an early grant that a forfeit replaced | the [escrow's](super::escrow) lost spans | does nothing | does nothing |
 //!
 //! Units that a reservation still holds have not been charged yet, so they are never void. Nor is a charge

@@ -23,7 +23,7 @@ use self::expiries::Expiries;
 use self::resets::{Reset, Resets};
 use self::shares::Refusals;
 use self::sweep::Sweep;
-use super::assignments::Assignments;
+use super::billing::assignments::Assignments;
 use super::budgets::Resized;
 use super::installed::InstalledPolicies;
 use crate::command::Bounds;

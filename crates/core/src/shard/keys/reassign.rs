@@ -15,7 +15,7 @@ use crate::ids::Position;
 use crate::key::Fingerprint;
 use crate::limit::{State, UsageRecord, VoidBefore};
 use crate::policy::{AlgorithmDef, Assignment, PolicyDef};
-use crate::shard::member::{Member, Transition};
+use crate::shard::billing::member::{Member, Transition};
 use crate::table::Key;
 use crate::units::{Cost, Micros, Stamp};
 use crate::version::ShardVersion;

@@ -12,7 +12,7 @@ use crate::key::Fingerprint;
 use crate::limit::EffectiveLimit;
 use crate::policy::{AlgorithmDef, Assignment, Mode};
 use crate::reasons;
-use crate::shard::member::Member;
+use crate::shard::billing::member::Member;
 use crate::table::Key;
 use crate::units::Cost;
 use crate::units::Stamp;

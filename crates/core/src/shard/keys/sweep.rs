@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 use super::Keys;
 use super::states::Loaded;
 use crate::digest::Hash;
-use crate::shard::assignments::place;
+use crate::shard::billing::assignments::place;
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Stamp};
 use crate::version::ShardVersion;

@@ -3,7 +3,7 @@
 //! ```text
 //! later options      = list                                     as in the section of the options
 //! later past options = (policy:uint  count:uint  options?*)*    likewise
-//! plan histories     = (policy:uint  plan history)*             see `shard::plan_codec`
+//! plan histories     = (policy:uint  plan history)*             see `shard::billing::plan_codec`
 //! assignment head    = secret:16  cursor?
 //! assignments        = member*
 //! final options, final past options                             like the later ones            version 5
@@ -32,8 +32,8 @@ use crate::key::{Fingerprint, TableSecret};
 use crate::policy::PolicyDef;
 use crate::policy::PolicyDefs;
 use crate::shard::Shard;
-use crate::shard::plan_codec::{get_member, get_plan_history, put_member, put_plan_history};
-use crate::shard::plan_codec::{get_timeline, put_timeline};
+use crate::shard::billing::plan_codec::{get_member, get_plan_history, put_member, put_plan_history};
+use crate::shard::billing::plan_codec::{get_timeline, put_timeline};
 use crate::table::Key;
 use crate::varint::put_uint;
 use crate::version::ShardVersion;

@@ -3,20 +3,15 @@
 //! An operation has one file, with two parts. Its method of `ServiceCall` runs on the node that receives the call, and checks the
 //! permission, the request and the cluster version, and audits. Its method of `ShardLeader` builds the command and the reply.
 //! `forward` connects them. The rules that the fake cluster shares are in `quorate_proto::convert::keys`.
+//! The operations on plans, usage and credits are in `billing`.
 
-mod assignments;
 mod batch;
-mod credit_log;
-mod credits;
-mod erase;
+mod billing;
 mod inspect;
 mod operations;
 mod overrides;
 mod paging;
-mod plans;
-mod sync;
 mod unblock;
-mod usage;
 
 use std::marker::PhantomData;
 use std::sync::Arc;

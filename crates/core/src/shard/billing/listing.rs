@@ -5,15 +5,15 @@
 
 use std::sync::Arc;
 
-use super::Shard;
 use super::assignments::place;
-use super::keys::resolved::ResolvedLimit;
 use crate::caps;
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
 use crate::limit::{EndedWindow, State, UsageRecord};
 use crate::policy::Assignment;
 use crate::policy::Subscription;
+use crate::shard::Shard;
+use crate::shard::keys::resolved::ResolvedLimit;
 use crate::table::Key;
 use crate::units::{Cost, Stamp};
 
@@ -25,7 +25,7 @@ use crate::units::{Cost, Stamp};
 /// assert_eq!(Cursor::from_bytes(&start.to_bytes()), Some(start));
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cursor(pub(super) Key);
+pub struct Cursor(pub(in crate::shard) Key);
 
 impl Cursor {
     /// Encodes the cursor.
@@ -130,7 +130,7 @@ impl Shard {
 
     /// Returns a page of the items that `add` makes of at most `max_keys` recorded keys of `policy`. `add` returns the
     /// number of rows that its items count as.
-    pub(super) fn list_records<T>(
+    pub(in crate::shard) fn list_records<T>(
         &self,
         t: Stamp,
         policy: PolicyId,
@@ -154,7 +154,7 @@ impl Shard {
         Page { items, next: None }
     }
 
-    pub(super) fn windows(
+    pub(in crate::shard) fn windows(
         &self,
         resolved: &ResolvedLimit,
         state: &State,

@@ -1,19 +1,19 @@
 //! Removes all that a shard holds under a key's text.
 //!
-//! Only [tombstones](super::keys::resets::tombstone) stay. They keep a late correction, or a repeated add of credits, from storing the key
+//! Only [tombstones](crate::shard::keys::resets::tombstone) stay. They keep a late correction, or a repeated add of credits, from storing the key
 //! again.
 
 use wildmatch::WildMatch;
 
-use super::Shard;
-use super::keys::resets::{Reset, tombstone};
-use super::keys::resolved::{MOVED, ResolvedLimit};
-use super::keys::states::Loaded;
 use super::member::Transition;
 use crate::answer::Refusal;
 use crate::command::Erase;
 use crate::ids::{PolicyId, Position};
 use crate::policy::PolicyDef;
+use crate::shard::Shard;
+use crate::shard::keys::resets::{Reset, tombstone};
+use crate::shard::keys::resolved::{MOVED, ResolvedLimit};
+use crate::shard::keys::states::Loaded;
 use crate::table::Key;
 use crate::units::{Cost, Stamp};
 use crate::{caps, reasons};
@@ -80,7 +80,7 @@ impl Shard {
     }
 
     /// Executes the command at `position`. Returns whether there was anything to report.
-    pub(super) fn erase(&mut self, command: &Erase, position: Position) -> Result<bool, Refusal> {
+    pub(in crate::shard) fn erase(&mut self, command: &Erase, position: Position) -> Result<bool, Refusal> {
         let (removal, t) = (&command.removal, self.stamp());
         let erased = self.erasure(t, command)?;
         if erased.needs_force() && !command.force {

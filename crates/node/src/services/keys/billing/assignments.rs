@@ -7,12 +7,12 @@ use quorate_proto::convert::{plan_change_from_wire, preview_to_wire, refusal_to_
 use quorate_proto::v1::{self, ErrorCode, keys_call};
 use tonic::Status;
 
-use super::batch::{Audited, Batch, Written, all_or_error};
-use super::invalid;
 use crate::auth::{Action, Scope};
 use crate::control::Feature;
 use crate::services::forward::{Changed, Served, ServiceCall, ShardLeader, require_feature};
 use crate::services::ingress::{error, upgrading};
+use crate::services::keys::batch::{Audited, Batch, Written, all_or_error};
+use crate::services::keys::invalid;
 use crate::services::node_command::ensure_owned;
 
 fn needs_version_5(request: &v1::PlanChangeRequest) -> bool {
@@ -52,14 +52,14 @@ impl Batch for v1::PlanChangeRequest {
 }
 
 impl ServiceCall {
-    pub(super) async fn assign(
+    pub(in crate::services::keys) async fn assign(
         self,
         request: impl Into<v1::PlanChangeRequest>,
     ) -> Result<v1::PlanAssignResponse, Status> {
         self.change_plans(request.into()).await.map(Into::into)
     }
 
-    pub(super) async fn change_plans(
+    pub(in crate::services::keys) async fn change_plans(
         mut self,
         request: v1::PlanChangeRequest,
     ) -> Result<v1::PlanChangeResponse, Status> {
@@ -87,7 +87,7 @@ impl ServiceCall {
     }
 
     /// Drops the warnings about policies outside the caller's patterns.
-    pub(super) fn hide_foreign_warnings(&self, result: &mut v1::PlanChangeResult) {
+    pub(in crate::services::keys) fn hide_foreign_warnings(&self, result: &mut v1::PlanChangeResult) {
         let scope = self.access.scope();
         result.warnings.retain(|warning| warning.policy.is_empty() || scope.covers(&warning.policy));
     }
@@ -114,7 +114,7 @@ impl ShardLeader<'_> {
     }
 
     /// Foresees each of `changes`, and executes those that store something.
-    pub(super) async fn assign_all(&self, changes: Vec<Assign>, is_dry_run: bool) -> Served {
+    pub(in crate::services::keys) async fn assign_all(&self, changes: Vec<Assign>, is_dry_run: bool) -> Served {
         let reader = self.reader();
         if reader.is_upgrading() {
             return Err(upgrading(self.shard()));

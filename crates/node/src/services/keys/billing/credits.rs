@@ -8,16 +8,17 @@ use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
 use super::assignments::time;
-use super::batch::Audited;
-use super::paging::Remaining;
-use super::{credit_log, invalid};
+use super::credit_log;
 use crate::auth::Action;
 use crate::control::{ControlState, Feature};
 use crate::services::forward::errors::{charged, mismatch};
 use crate::services::forward::{Repeat, Served, ServiceCall, ShardLeader, require_feature};
+use crate::services::keys::batch::Audited;
+use crate::services::keys::invalid;
+use crate::services::keys::paging::Remaining;
 
 impl ServiceCall {
-    pub(super) async fn change_credits(
+    pub(in crate::services::keys) async fn change_credits(
         mut self,
         request: v1::CreditsChangeRequest,
     ) -> Result<v1::CreditsChangeResponse, Status> {
@@ -45,7 +46,10 @@ impl ServiceCall {
         Ok(credited)
     }
 
-    pub(super) async fn get_credits(mut self, request: v1::NamedKey) -> Result<v1::KeyCredits, Status> {
+    pub(in crate::services::keys) async fn get_credits(
+        mut self,
+        request: v1::NamedKey,
+    ) -> Result<v1::KeyCredits, Status> {
         self.access.permit_policy(&request.policy)?;
         check_key(&request.key)?;
         self.validated(|state| ensure_credits(state, &request.policy, false)).await?;
@@ -59,7 +63,7 @@ impl ServiceCall {
         reply.credits.pop().ok_or_else(mismatch)
     }
 
-    pub(super) async fn list_credits(
+    pub(in crate::services::keys) async fn list_credits(
         mut self,
         request: v1::CreditsListRequest,
     ) -> Result<v1::CreditsListResponse, Status> {

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use super::Shard;
-use super::keys::shares::Budget;
-use super::keys::states::Loaded;
 use crate::answer::{Answer, Receipt};
 use crate::command::Named;
 use crate::limit::UsageRecord;
+use crate::shard::Shard;
+use crate::shard::keys::shares::Budget;
+use crate::shard::keys::states::Loaded;
 use crate::units::Stamp;
 
 impl Shard {
     /// Executes a command, and gives each of its keys that has usage a record.
-    pub(super) fn execute_named(&mut self, named: &Named, receipt: &Receipt) -> Answer {
+    pub(in crate::shard) fn execute_named(&mut self, named: &Named, receipt: &Receipt) -> Answer {
         let (_, answer) = self.execute(&named.command, receipt);
         let Answer::Decision(decision) = &answer else { return answer };
         // A settlement has no text, and may be the first to charge a key.

@@ -19,7 +19,7 @@ const ASSIGNMENT_BYTES: u64 = 144;
 const TIMELINE_BYTES: u64 = 96;
 const SCHEDULED_BYTES: u64 = 16;
 
-pub(super) const STALE: Refusal = Refusal::Invalid(reasons::STALE_CHANGE);
+pub(in crate::shard) const STALE: Refusal = Refusal::Invalid(reasons::STALE_CHANGE);
 
 /// A key that has an assignment or a scheduled change, or that remembers the time of a removal or a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,13 +45,13 @@ pub(crate) struct Timeline {
     /// The time at which a key with neither an assignment nor a scheduled change forgets the rest.
     pub(crate) forget_at: Stamp,
     /// The removals by principals with patterns, which the times above leave out. They need shard version 6.
-    pub(super) scoped: Box<[ScopedRemovals]>,
+    pub(in crate::shard) scoped: Box<[ScopedRemovals]>,
     /// The key's [revision](super::plan_sync), or 0 if nobody has read it. It needs shard version 6.
-    pub(super) revision: u64,
+    pub(in crate::shard) revision: u64,
 }
 
 impl Timeline {
-    pub(super) fn needs_version_6(&self) -> bool {
+    pub(in crate::shard) fn needs_version_6(&self) -> bool {
         !self.scoped.is_empty() || self.revision != 0 || self.scheduled.as_ref().is_some_and(|next| next.is_synced)
     }
 }
@@ -71,7 +71,7 @@ pub(crate) struct Transition {
 }
 
 impl Transition {
-    pub(super) fn new(change: &PlanChange, at: Stamp, top_up: bool) -> Transition {
+    pub(in crate::shard) fn new(change: &PlanChange, at: Stamp, top_up: bool) -> Transition {
         let follows_period = change.at == ChangeTime::PeriodEnd && change.as_of.is_some();
         Transition {
             at,
@@ -83,7 +83,7 @@ impl Transition {
         }
     }
 
-    pub(super) fn synced(target: Assignment, at: Stamp, top_up: bool) -> Transition {
+    pub(in crate::shard) fn synced(target: Assignment, at: Stamp, top_up: bool) -> Transition {
         Transition { at, target, end_period: false, top_up, follows_period: false, is_synced: true }
     }
 
@@ -116,11 +116,11 @@ impl Transition {
             })
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(in crate::shard) fn bytes(&self) -> u64 {
         SCHEDULED_BYTES + self.target.key.len() as u64
     }
 
-    pub(super) fn add_to(&self, hash: Hash) -> Hash {
+    pub(in crate::shard) fn add_to(&self, hash: Hash) -> Hash {
         let &Transition { at, ref target, end_period, top_up, follows_period, is_synced } = self;
         let words =
             [at.0 as u64, end_period.into(), top_up.into(), u64::from(follows_period) | u64::from(is_synced) << 1];
@@ -134,17 +134,17 @@ fn anchor_words(assignment: &Assignment) -> [u64; 2] {
 
 /// Returns a key's `as_of` once its scheduled change has taken effect. An event that could not have replaced the change
 /// must not undo it now.
-pub(super) fn as_of_after_schedule(as_of: Stamp, scheduled_as_of: Stamp) -> Stamp {
+pub(in crate::shard) fn as_of_after_schedule(as_of: Stamp, scheduled_as_of: Stamp) -> Stamp {
     if scheduled_as_of > Stamp(0) { as_of.max(Stamp(scheduled_as_of.0 + 1)) } else { as_of }
 }
 
 impl Member {
     /// Returns the member that stands for a key that is not in the table.
-    pub(super) fn absent(key: &str) -> Member {
+    pub(in crate::shard) fn absent(key: &str) -> Member {
         Member { assignment: Assignment::none(key), void_before: Position::default(), timeline: None }
     }
 
-    pub(super) fn is_absent(&self) -> bool {
+    pub(in crate::shard) fn is_absent(&self) -> bool {
         self.current().is_none() && self.timeline.is_none()
     }
 
@@ -152,18 +152,18 @@ impl Member {
         self.assignment.real()
     }
 
-    pub(super) fn scheduled(&self) -> Option<&Transition> {
+    pub(in crate::shard) fn scheduled(&self) -> Option<&Transition> {
         self.timeline.as_ref()?.scheduled.as_ref()
     }
 
     /// Returns the time from which [`at`](Self::at) returns another member.
-    pub(super) fn due(&self) -> Option<Stamp> {
+    pub(in crate::shard) fn due(&self) -> Option<Stamp> {
         let timeline = self.timeline.as_ref()?;
         self.scheduled().map(|next| next.at).or(self.current().is_none().then_some(timeline.forget_at))
     }
 
     /// Returns the member as time alone has changed it by `t`.
-    pub(super) fn at(mut self, t: Stamp) -> Member {
+    pub(in crate::shard) fn at(mut self, t: Stamp) -> Member {
         if self.scheduled().is_some_and(|next| next.at <= t)
             && let Some(mut timeline) = self.timeline.take()
             && let Some(next) = timeline.scheduled.take()
@@ -178,7 +178,7 @@ impl Member {
         self
     }
 
-    pub(super) fn set_timeline(&mut self, mut timeline: Timeline, t: Stamp) {
+    pub(in crate::shard) fn set_timeline(&mut self, mut timeline: Timeline, t: Stamp) {
         timeline.forget_at = Stamp(0);
         let is_empty = timeline == Timeline::default();
         if self.current().is_none() && timeline.scheduled.is_none() {
@@ -194,7 +194,7 @@ impl Member {
     /// Returns the member after `change` at `t`, and whether that is an immediate one. The member's scheduled change
     /// may be due at once. `period_end` returns the end of the period at some time, for a key with one assignment that
     /// is to get another.
-    pub(super) fn changed(
+    pub(in crate::shard) fn changed(
         mut self,
         change: &PlanChange,
         top_up: bool,
@@ -255,7 +255,7 @@ impl Member {
     }
 
     /// Returns the public view, which leaves out the removal of an assignment that the key does not have.
-    pub(super) fn subscription(&self) -> Subscription {
+    pub(in crate::shard) fn subscription(&self) -> Subscription {
         let next = self.scheduled().filter(|next| next.target.real().or(self.current()).is_some());
         let scheduled = next.map(|next| ScheduledChange {
             at: next.at,
@@ -265,7 +265,7 @@ impl Member {
         Subscription { key: self.assignment.key.clone(), assignment: self.current().cloned(), scheduled }
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(in crate::shard) fn bytes(&self) -> u64 {
         let text = self.assignment.key.len() as u64;
         let timeline = self
             .timeline
@@ -274,7 +274,7 @@ impl Member {
         ASSIGNMENT_BYTES + text + timeline + self.scheduled().map_or(0, Transition::bytes)
     }
 
-    pub(super) fn hash(&self, id: Fingerprint) -> u128 {
+    pub(in crate::shard) fn hash(&self, id: Fingerprint) -> u128 {
         let words = [id.table, id.ring, self.void_before.index.0, self.void_before.place.into()];
         let hash =
             Hash::of(Part::Assignment).bytes(self.assignment.key.as_bytes()).bytes(self.assignment.plan.as_bytes());

@@ -60,7 +60,7 @@ pub(crate) struct Assignments {
 }
 
 /// Returns the place of a key in the table. A shard's ring hashes share their high bits, and pages need uniform ones.
-pub(super) fn place(id: Fingerprint) -> Key {
+pub(in crate::shard) fn place(id: Fingerprint) -> Key {
     Key { fingerprint: Fingerprint { table: id.ring.reverse_bits(), ring: id.table }, policy: PolicyId(0) }
 }
 
@@ -184,7 +184,7 @@ impl Assignments {
     }
 
     /// Checks the totals against the entries.
-    pub(super) fn verify(&self) -> Result<(), InvariantError> {
+    pub(in crate::shard) fn verify(&self) -> Result<(), InvariantError> {
         let mut recounted = Assignments::default();
         self.from(Key::default()).for_each(|(id, member)| recounted.put(id, member.clone()));
         ensure_equal("the number of assignments", self.len(), recounted.len())?;

@@ -1,14 +1,14 @@
 //! Adds and voids lots of credits, and lists balances.
 
-use super::Shard;
-use super::keys::states::Loaded;
 use super::listing::{Cursor, Page};
 use crate::answer::{Decision, LimitAnswer, Refusal};
 use crate::command::{Credit, Expiry};
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
-use crate::limit::lots::{Lot, Moment, NEVER};
-use crate::limit::wallet::Wallet;
+use crate::limit::billing::lots::{Lot, Moment, NEVER};
+use crate::limit::billing::wallet::Wallet;
+use crate::shard::Shard;
+use crate::shard::keys::states::Loaded;
 use crate::units::Stamp;
 use crate::{caps, reasons};
 
@@ -77,7 +77,7 @@ impl CreditLot {
 
 impl Shard {
     /// Executes the command. [`Answer::credited`](crate::Answer::credited) reads the result.
-    pub(super) fn credit(
+    pub(in crate::shard) fn credit(
         &mut self,
         Credit { policy, key, change }: &Credit,
         position: Position,

@@ -49,11 +49,11 @@ pub(crate) struct ClosedTotal {
 
 /// Units that return to a total.
 #[derive(Clone, Copy)]
-pub(super) struct Return {
-    pub(super) units: u64,
-    pub(super) charged: Moment,
+pub(in crate::limit) struct Return {
+    pub(in crate::limit) units: u64,
+    pub(in crate::limit) charged: Moment,
     /// The units that the total has from its allowance.
-    pub(super) allowance: u64,
+    pub(in crate::limit) allowance: u64,
 }
 
 /// The places to which units return, in order.
@@ -312,7 +312,7 @@ impl Wallet {
     }
 
     /// Voids all lots, and cancels all debts.
-    pub(super) fn discard(&mut self, ended: &mut [EndedWindow], t: Stamp) {
+    pub(in crate::limit) fn discard(&mut self, ended: &mut [EndedWindow], t: Stamp) {
         self.lots.edit_all(|lots| {
             for lot in lots.iter_mut().filter(|lot| lot.is_live(t)) {
                 (lot.voided_at, lot.idle_from) = (t, t);
@@ -328,7 +328,7 @@ impl Wallet {
     }
 
     /// Takes `units` for the running total, which owes what the lots lack.
-    pub(super) fn spend(&mut self, units: u64, now: Moment) {
+    pub(in crate::limit) fn spend(&mut self, units: u64, now: Moment) {
         let (left, spent) = self.sums();
         let units = units.min(u64::MAX - self.running.owed);
         self.running.owed += units;
@@ -337,7 +337,7 @@ impl Wallet {
     }
 
     /// Records that the running total has taken from its allowance.
-    pub(super) fn note_allowance(&mut self, now: Moment) {
+    pub(in crate::limit) fn note_allowance(&mut self, now: Moment) {
         if self.spent() > 0 {
             self.running.last_allowance = self.stored(now).position;
         }
@@ -369,12 +369,12 @@ impl Wallet {
     }
 
     /// Returns the index of the closed total that has the charge with `receipt`.
-    pub(super) fn closed_with(&self, receipt: Position) -> Option<usize> {
+    pub(in crate::limit) fn closed_with(&self, receipt: Position) -> Option<usize> {
         self.closed.iter().position(|closed| closed.charges.contains(receipt))
     }
 
     /// Undoes credits of the total at the index `closed`, or else of the running one. Returns how many.
-    pub(super) fn give_back(&mut self, closed: Option<usize>, returned: Return, now: Moment) -> u64 {
+    pub(in crate::limit) fn give_back(&mut self, closed: Option<usize>, returned: Return, now: Moment) -> u64 {
         let (left, spent) = self.sums();
         let Return { units, charged, allowance } = returned;
         let account = match closed {
@@ -423,7 +423,7 @@ impl Wallet {
     }
 
     /// Ends the running total, which has `charges` in a window that lasts until `end`.
-    pub(super) fn close(&mut self, charges: Charges, end: Stamp, was_reset: bool) {
+    pub(in crate::limit) fn close(&mut self, charges: Charges, end: Stamp, was_reset: bool) {
         if self.spent() > 0 {
             if crate::planted!(PeriodEndForgivesDebt) {
                 self.running.owed = 0;
@@ -437,7 +437,7 @@ impl Wallet {
     }
 
     /// Drops the totals that are final at `t`, and the IDs that have been kept long enough.
-    pub(super) fn tidy(&mut self, ended: &[EndedWindow], final_after: Micros, t: Stamp) {
+    pub(in crate::limit) fn tidy(&mut self, ended: &[EndedWindow], final_after: Micros, t: Stamp) {
         let (left, _) = self.sums();
         let mut count = self.closed.len();
         retain(&mut self.closed, |closed| {
@@ -461,25 +461,25 @@ impl Wallet {
     }
 
     /// Returns the time from which [`tidy`](Self::tidy) has something to drop, apart from closing totals.
-    pub(super) fn due(&self, final_after: Micros) -> Stamp {
+    pub(in crate::limit) fn due(&self, final_after: Micros) -> Stamp {
         let resets = self.closed.iter().filter(|it| it.was_reset).map(|it| it.end.saturating_add(final_after));
         resets.fold(self.lots.forget_at(), Stamp::min)
     }
 
     /// Returns whether a decoded wallet keeps the invariants at `t`, and the bounds that rule out an overflow.
-    pub(super) fn is_possible(&self, t: Stamp) -> bool {
+    pub(in crate::limit) fn is_possible(&self, t: Stamp) -> bool {
         let is_known = |draw: &Draw| draw.units > 0 && self.accounts().any(|account| account.number == draw.account);
         self.lots.iter().all(|lot| lot.adds_up() && lot.draws.iter().all(is_known))
             && self.lots.is_sorted_by_key(|lot| lot.expires)
             && (self.debt() == 0 || self.available(t) == 0)
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(in crate::limit) fn bytes(&self) -> u64 {
         let sizes = self.lots.format().sizes();
         sizes.wallet + self.lots.bytes() + sizes.closed * self.closed.len() as u64
     }
 
-    pub(super) fn hash(&self, hash: Hash) -> Hash {
+    pub(in crate::limit) fn hash(&self, hash: Hash) -> Hash {
         let mut hash = self.lots.hash(hash);
         for closed in &self.closed {
             hash = closed.charges.hash(hash).word(closed.end.0 as u64).word(closed.was_reset.into());

@@ -7,15 +7,15 @@ use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
 use super::assignments::{ensure_may_change, time};
-use super::batch::Audited;
-use super::invalid;
 use crate::auth::{Action, Scope};
 use crate::control::Feature;
 use crate::services::forward::errors::refused;
 use crate::services::forward::{Served, ServiceCall, ShardLeader, require_feature};
+use crate::services::keys::batch::Audited;
+use crate::services::keys::invalid;
 
 impl ServiceCall {
-    pub(super) async fn plan_revision(
+    pub(in crate::services::keys) async fn plan_revision(
         mut self,
         request: v1::PlanRevisionRequest,
     ) -> Result<v1::PlanRevisionResponse, Status> {
@@ -25,7 +25,10 @@ impl ServiceCall {
         self.write_one(&request.key, call, |reply| reply.revision).await?.change
     }
 
-    pub(super) async fn sync_plan(mut self, request: v1::PlanSyncRequest) -> Result<v1::PlanChangeResult, Status> {
+    pub(in crate::services::keys) async fn sync_plan(
+        mut self,
+        request: v1::PlanSyncRequest,
+    ) -> Result<v1::PlanChangeResult, Status> {
         let sync = plan_sync(&request)?;
         self.validated(|state| require_feature(state, Feature::SYNC)).await?;
         self.permit_plans(sync.plan.as_deref().into_iter().chain(next_plan(&sync)).collect()).await?;

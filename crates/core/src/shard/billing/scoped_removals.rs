@@ -22,17 +22,17 @@ const PATTERN_BYTES: u64 = 24;
 
 /// One key's removals by the principals with the same patterns. The times mean what they do in a [`Timeline`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ScopedRemovals {
-    pub(super) patterns: Box<[Box<str>]>,
-    pub(super) as_of: Stamp,
-    pub(super) scheduled_as_of: Stamp,
-    pub(super) scheduled: Option<Transition>,
+pub(in crate::shard) struct ScopedRemovals {
+    pub(in crate::shard) patterns: Box<[Box<str>]>,
+    pub(in crate::shard) as_of: Stamp,
+    pub(in crate::shard) scheduled_as_of: Stamp,
+    pub(in crate::shard) scheduled: Option<Transition>,
     /// Whether `scheduled` is the key's scheduled change. Otherwise it waits for a plan that the patterns cover.
-    pub(super) is_active: bool,
+    pub(in crate::shard) is_active: bool,
 }
 
 impl ScopedRemovals {
-    pub(super) fn advance(&mut self, t: Stamp) {
+    pub(in crate::shard) fn advance(&mut self, t: Stamp) {
         if self.scheduled.take_if(|next| next.at <= t).is_some() {
             self.as_of = as_of_after_schedule(self.as_of, self.scheduled_as_of);
             self.is_active = false;
@@ -43,12 +43,12 @@ impl ScopedRemovals {
         self.as_of.max(self.scheduled_as_of)
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(in crate::shard) fn bytes(&self) -> u64 {
         let patterns: u64 = self.patterns.iter().map(|pattern| PATTERN_BYTES + pattern.len() as u64).sum();
         ENTRY_BYTES + patterns + self.scheduled.as_ref().map_or(0, Transition::bytes)
     }
 
-    pub(super) fn add_to(&self, mut hash: Hash) -> Hash {
+    pub(in crate::shard) fn add_to(&self, mut hash: Hash) -> Hash {
         hash = hash.word(self.as_of.0 as u64).word(self.scheduled_as_of.0 as u64).word(self.is_active.into());
         if let Some(next) = &self.scheduled {
             hash = next.add_to(hash);
@@ -106,7 +106,7 @@ fn trimmed(mut entries: Vec<ScopedRemovals>) -> Box<[ScopedRemovals]> {
 
 impl Timeline {
     /// Drops the scheduled change, and the scheduled removals that would apply to any of `plans`.
-    pub(super) fn unschedule(&mut self, plans: &[&str], policies: &PolicyDefs, t: Stamp) {
+    pub(in crate::shard) fn unschedule(&mut self, plans: &[&str], policies: &PolicyDefs, t: Stamp) {
         self.scheduled = None;
         let mut entries = std::mem::take(&mut self.scoped).into_vec();
         for entry in &mut entries {
@@ -122,12 +122,12 @@ impl Timeline {
 
 impl Member {
     /// Returns whether `patterns` cover the present and the scheduled plan. An empty list covers every plan.
-    pub(super) fn is_in_scope(&self, patterns: &[Box<str>], policies: &PolicyDefs) -> bool {
+    pub(in crate::shard) fn is_in_scope(&self, patterns: &[Box<str>], policies: &PolicyDefs) -> bool {
         patterns.is_empty() || self.subscription().plans().all(|plan| covers(patterns, plan, policies))
     }
 
     /// Returns what an erasure with `patterns` leaves at `t`: the removals of other teams, unless it has no patterns.
-    pub(super) fn erased(&self, patterns: &[Box<str>], t: Stamp) -> Member {
+    pub(in crate::shard) fn erased(&self, patterns: &[Box<str>], t: Stamp) -> Member {
         let mut rest = Member::absent(&self.assignment.key);
         if let Some(timeline) = &self.timeline
             && !patterns.is_empty()
@@ -139,7 +139,7 @@ impl Member {
     }
 
     /// Like [`changed`](Self::changed), but each removal counts only for the plans that its patterns cover.
-    pub(super) fn changed_in_scope(
+    pub(in crate::shard) fn changed_in_scope(
         mut self,
         command: &Assign,
         policies: &PolicyDefs,

@@ -8,13 +8,16 @@ use quorate_proto::convert::keys::{check_key, check_plans, page_size, policy_wit
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
-use super::invalid;
-use super::paging::Remaining;
 use crate::control::{ControlState, Feature};
 use crate::services::forward::{Repeat, Served, ServiceCall, ShardLeader, require_feature};
+use crate::services::keys::invalid;
+use crate::services::keys::paging::Remaining;
 
 impl ServiceCall {
-    pub(super) async fn list_usage(mut self, request: v1::UsageListRequest) -> Result<v1::UsageResponse, Status> {
+    pub(in crate::services::keys) async fn list_usage(
+        mut self,
+        request: v1::UsageListRequest,
+    ) -> Result<v1::UsageResponse, Status> {
         self.access.permit_policy(&request.policy)?;
         self.validated(|state| ensure_recorded(state, &request.policy)).await?;
         // Ended windows can name a plan that has been removed since.
@@ -32,7 +35,10 @@ impl ServiceCall {
         Ok(v1::UsageResponse { usage, next_page_token: remaining.to_token(), closing })
     }
 
-    pub(super) async fn get_usage(mut self, request: v1::NamedKey) -> Result<v1::UsageResponse, Status> {
+    pub(in crate::services::keys) async fn get_usage(
+        mut self,
+        request: v1::NamedKey,
+    ) -> Result<v1::UsageResponse, Status> {
         self.access.permit_policy(&request.policy)?;
         check_key(&request.key)?;
         self.validated(|state| ensure_recorded(state, &request.policy)).await?;

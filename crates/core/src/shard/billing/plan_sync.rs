@@ -7,13 +7,13 @@
 //! So a key stores a revision only while a handler is working on it, and a key without a plan needs no lasting record of its
 //! last change. In exchange, reading is a logged command.
 
-use super::Shard;
 use super::member::{Member, Transition};
 use crate::answer::{Decision, LimitAnswer, Refusal};
 use crate::command::Assign;
 use crate::digest::{Hash, Part};
 use crate::ids::Position;
 use crate::policy::{Anchor, Assignment, ChangeTime, NextPlan, PlanSync, Revision};
+use crate::shard::Shard;
 use crate::units::{Micros, Stamp};
 use crate::{caps, reasons};
 
@@ -24,7 +24,7 @@ impl Member {
         Some(self.timeline.as_ref()?.revision).filter(|number| *number != 0)
     }
 
-    pub(super) fn check_revision(&self, expected: Option<Revision>, t: Stamp) -> Result<(), Refusal> {
+    pub(in crate::shard) fn check_revision(&self, expected: Option<Revision>, t: Stamp) -> Result<(), Refusal> {
         let Some(Revision { number, read_at }) = expected else { return Ok(()) };
         let is_recent = read_at <= t && t.0 - caps::REVISION_TTL.0 <= read_at.0;
         if is_recent && self.revision() == Some(number) { Ok(()) } else { Err(STALE) }
@@ -33,7 +33,11 @@ impl Member {
 
 impl Shard {
     /// Executes the command. [`Answer::revision`](crate::Answer::revision) reads the result.
-    pub(super) fn read_revision(&mut self, command: &Assign, position: Position) -> Result<Decision, Refusal> {
+    pub(in crate::shard) fn read_revision(
+        &mut self,
+        command: &Assign,
+        position: Position,
+    ) -> Result<Decision, Refusal> {
         self.assign(command, position)?;
         let number = self.member_at(command, self.stamp()).revision().unwrap_or_default();
         let answer =
@@ -42,7 +46,7 @@ impl Shard {
     }
 
     /// Returns `member` with a revision, which it keeps for as long as a reading at `t` is valid.
-    pub(super) fn with_revision(&self, mut member: Member, command: &Assign, t: Stamp) -> Member {
+    pub(in crate::shard) fn with_revision(&self, mut member: Member, command: &Assign, t: Stamp) -> Member {
         // Log positions alone would repeat after a restore.
         let Position { index, place } = self.keys.position;
         let words = [command.fingerprint().table, index.0, place.into(), t.0 as u64];
@@ -55,7 +59,7 @@ impl Shard {
     }
 
     /// Returns `member` with the subscription of `sync` at `t`.
-    pub(super) fn synced(
+    pub(in crate::shard) fn synced(
         &self,
         mut member: Member,
         command: &Assign,

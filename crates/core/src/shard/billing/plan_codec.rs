@@ -13,8 +13,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::forfeit::generation::PastGeneration;
-use super::forfeit::plan_history::{MAX_EVENTS, PlanHistory};
 use super::member::Member;
 use super::member::{Timeline, Transition};
 use super::scoped_removals::ScopedRemovals;
@@ -26,6 +24,8 @@ use crate::codec::policy::{get_def, put_def};
 use crate::codec::state::{get_state, put_state};
 use crate::codec::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
 use crate::policy::{Assignment, Portion};
+use crate::shard::forfeit::generation::PastGeneration;
+use crate::shard::forfeit::plan_history::{MAX_EVENTS, PlanHistory};
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
 use crate::version::ShardVersion;
@@ -39,7 +39,7 @@ const IS_SYNCED: u8 = 8;
 /// The name under which [`PlanHistory::planned_since`] is stored among the plans. No plan's name contains a space.
 const PLANNED_SINCE: &str = "planned since";
 
-pub(super) fn put_plan_history(out: &mut Vec<u8>, history: &PlanHistory) {
+pub(in crate::shard) fn put_plan_history(out: &mut Vec<u8>, history: &PlanHistory) {
     let mut boundaries = history.void_before.clone();
     boundaries.extend(history.planned_since.map(|since| (Arc::<str>::from(PLANNED_SINCE), since)));
     put_uint(out, boundaries.len() as u64);
@@ -60,7 +60,7 @@ pub(super) fn put_plan_history(out: &mut Vec<u8>, history: &PlanHistory) {
     }
 }
 
-pub(super) fn get_plan_history(from: &mut Reader<'_>) -> Result<PlanHistory, DecodeError> {
+pub(in crate::shard) fn get_plan_history(from: &mut Reader<'_>) -> Result<PlanHistory, DecodeError> {
     let boundary = |from: &mut Reader<'_>| Ok((from.text("a plan")?.into(), get_position(from)?));
     let mut void_before: BTreeMap<Arc<str>, _> =
         (0..from.count(3)?).map(|_| boundary(from)).collect::<Result<_, DecodeError>>()?;
@@ -81,7 +81,7 @@ fn get_event(from: &mut Reader<'_>) -> Result<PastGeneration, DecodeError> {
     Ok(PastGeneration { policy, until, forfeited, fraction: Default::default(), keys: 0 })
 }
 
-pub(super) fn put_member(out: &mut Vec<u8>, ring: u64, Member { assignment, void_before, .. }: &Member) {
+pub(in crate::shard) fn put_member(out: &mut Vec<u8>, ring: u64, Member { assignment, void_before, .. }: &Member) {
     put_fixed(out, ring);
     put_text(out, &assignment.key);
     put_text(out, &assignment.plan);
@@ -90,7 +90,7 @@ pub(super) fn put_member(out: &mut Vec<u8>, ring: u64, Member { assignment, void
 }
 
 /// Decodes an assigned key, with its ring hash.
-pub(super) fn get_member(from: &mut Reader<'_>) -> Result<(u64, Member), DecodeError> {
+pub(in crate::shard) fn get_member(from: &mut Reader<'_>) -> Result<(u64, Member), DecodeError> {
     let (ring, key, plan) = (from.fixed()?, from.text("an assigned key")?, from.text("a plan")?);
     if key.len() > caps::KEY_BYTES || plan.len() > caps::POLICY_NAME_BYTES {
         return Err(DecodeError::OutOfBounds("an assignment"));
@@ -99,7 +99,7 @@ pub(super) fn get_member(from: &mut Reader<'_>) -> Result<(u64, Member), DecodeE
     Ok((ring, Member { assignment, void_before: get_position(from)?, timeline: None }))
 }
 
-pub(super) fn put_timeline(out: &mut Vec<u8>, timeline: &Timeline) {
+pub(in crate::shard) fn put_timeline(out: &mut Vec<u8>, timeline: &Timeline) {
     let Timeline { as_of, scheduled_as_of, forget_at, scheduled, scoped, revision } = timeline;
     for time in [as_of, scheduled_as_of, forget_at] {
         put_int(out, time.0);
@@ -123,7 +123,11 @@ pub(super) fn put_timeline(out: &mut Vec<u8>, timeline: &Timeline) {
     }
 }
 
-pub(super) fn get_timeline(from: &mut Reader<'_>, key: &str, version: ShardVersion) -> Result<Timeline, DecodeError> {
+pub(in crate::shard) fn get_timeline(
+    from: &mut Reader<'_>,
+    key: &str,
+    version: ShardVersion,
+) -> Result<Timeline, DecodeError> {
     let [as_of, scheduled_as_of, forget_at] = [get_time(from)?, get_time(from)?, get_time(from)?];
     let later = if version >= ShardVersion::SYNC { HAS_SCOPED | HAS_REVISION | IS_SYNCED } else { 0 };
     let flags = from.flags(HAS_SCHEDULED | later, "a timeline's flags")?;

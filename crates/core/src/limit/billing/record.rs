@@ -11,12 +11,12 @@
 
 use std::sync::Arc;
 
-use super::State;
 use super::lots::{Format, Moment};
 use super::wallet::{Return, Wallet};
 use crate::caps;
 use crate::digest::{Hash, Part};
 use crate::ids::Position;
+use crate::limit::State;
 use crate::policy::PolicyDef;
 use crate::units::Stamp;
 use crate::version::ShardVersion;
@@ -70,23 +70,23 @@ pub(crate) struct EndedWindow {
 
 /// Returns the earlier of `due` and `at`.
 #[inline]
-pub(super) fn earlier(due: Option<Stamp>, at: Stamp) -> Option<Stamp> {
+pub(in crate::limit) fn earlier(due: Option<Stamp>, at: Stamp) -> Option<Stamp> {
     Some(due.map_or(at, |due| due.min(at)))
 }
 
 impl Charges {
-    pub(super) fn add(&mut self, position: Position) {
+    pub(in crate::limit) fn add(&mut self, position: Position) {
         if *self == Charges::default() {
             self.first = position;
         }
         self.last = position;
     }
 
-    pub(super) fn contains(&self, receipt: Position) -> bool {
+    pub(in crate::limit) fn contains(&self, receipt: Position) -> bool {
         *self != Charges::default() && (self.first..=self.last).contains(&receipt)
     }
 
-    pub(super) fn hash(&self, hash: Hash) -> Hash {
+    pub(in crate::limit) fn hash(&self, hash: Hash) -> Hash {
         hash.word(self.first.index.0).word(self.first.place.into()).word(self.last.index.0).word(self.last.place.into())
     }
 }
@@ -166,7 +166,7 @@ impl UsageRecord {
     }
 
     /// Ends the running total, which is that of `window`.
-    pub(super) fn close(&mut self, window: EndedWindow) {
+    pub(in crate::limit) fn close(&mut self, window: EndedWindow) {
         let mut charges = Charges::default();
         if let Some(running) = &mut self.running {
             debug_assert!(running.not_before <= window.start && window.start <= window.end, "a key's windows overlap");
@@ -200,7 +200,7 @@ impl UsageRecord {
 
     /// Drops what is no longer kept at `t`. Returns the time at which that, or [`finalize`](Self::finalize), next has an effect.
     #[inline]
-    pub(super) fn tidy(&mut self, policy: &PolicyDef, t: Stamp) -> Option<Stamp> {
+    pub(in crate::limit) fn tidy(&mut self, policy: &PolicyDef, t: Stamp) -> Option<Stamp> {
         self.ended.retain(|window| window.expires_at(policy) > t);
         let mut due = None;
         if self.wallet().is_some() {
@@ -226,7 +226,7 @@ impl UsageRecord {
     }
 
     /// Makes the windows final whose closing time is over at `t`, and drops all but the latest final ones.
-    pub(super) fn finalize(&mut self, policy: &PolicyDef, t: Stamp) {
+    pub(in crate::limit) fn finalize(&mut self, policy: &PolicyDef, t: Stamp) {
         let final_after = policy.closing_time();
         let is_final = |it: &&EndedWindow| it.closing.is_none() || it.end.saturating_add(final_after) <= t;
         let count = self.ended.iter().take_while(is_final).count();
@@ -240,7 +240,13 @@ impl UsageRecord {
 
     /// Takes `units` from the closing total that has the charge with `receipt`, or only its credits if it was reset. `paid`
     /// is the charge's moment, unless it took no credits. Returns whether it has found any to lower.
-    pub(super) fn lower_closing(&mut self, receipt: Position, units: u64, paid: Option<Moment>, now: Moment) -> bool {
+    pub(in crate::limit) fn lower_closing(
+        &mut self,
+        receipt: Position,
+        units: u64,
+        paid: Option<Moment>,
+        now: Moment,
+    ) -> bool {
         let has_charge = |it: &&mut EndedWindow| it.closing.as_ref().is_some_and(|charges| charges.contains(receipt));
         let window = self.ended.iter_mut().find(has_charge);
         let mut credits = 0;
@@ -271,7 +277,7 @@ impl State {
         self.record()?.running.as_deref()
     }
 
-    pub(super) fn running_mut(&mut self) -> Option<&mut Running> {
+    pub(in crate::limit) fn running_mut(&mut self) -> Option<&mut Running> {
         self.record_mut()?.running.as_deref_mut()
     }
 

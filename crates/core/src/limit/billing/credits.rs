@@ -7,9 +7,9 @@
 use std::sync::Arc;
 
 use super::lots::{Format, Moment};
-use super::verdict::{LimitStatus, Verdict};
 use super::wallet::{Return, Wallet};
-use super::{EffectiveLimit, State, UsageRecord};
+use crate::limit::verdict::{LimitStatus, Verdict};
+use crate::limit::{EffectiveLimit, State, UsageRecord};
 use crate::policy::Mode;
 use crate::units::{Micros, Stamp};
 use crate::version::ShardVersion;
@@ -43,7 +43,7 @@ impl EffectiveLimit<'_> {
 
     /// Returns whether use beyond the key's allowance takes credits.
     #[inline]
-    pub(super) fn takes_credits(&self, state: &State) -> bool {
+    pub(in crate::limit) fn takes_credits(&self, state: &State) -> bool {
         self.counts_credits(state) && self.policy.mode == Mode::Enforce && !self.is_unlimited(state)
     }
 
@@ -66,7 +66,7 @@ impl EffectiveLimit<'_> {
     }
 
     /// Returns the key's wallet for a change, if it has one.
-    pub(super) fn wallet_mut<'s>(&self, state: &'s mut State) -> Option<&'s mut Wallet> {
+    pub(in crate::limit) fn wallet_mut<'s>(&self, state: &'s mut State) -> Option<&'s mut Wallet> {
         Some(self.upgraded(state.running_mut()?.wallet.as_mut()?))
     }
 
@@ -78,7 +78,7 @@ impl EffectiveLimit<'_> {
     }
 
     #[inline(never)]
-    pub(super) fn status_with_credits(&self, state: &State, usual: LimitStatus, t: Stamp) -> LimitStatus {
+    pub(in crate::limit) fn status_with_credits(&self, state: &State, usual: LimitStatus, t: Stamp) -> LimitStatus {
         let covered = usual.limit.saturating_add(state.spent_credits());
         let free = covered.saturating_sub(self.used_units(state, t));
         let available = state.available_credits(t);
@@ -86,7 +86,7 @@ impl EffectiveLimit<'_> {
     }
 
     #[inline(never)]
-    pub(super) fn verdict_with_credits(&self, state: &State, needed: u64, t: Stamp) -> Verdict {
+    pub(in crate::limit) fn verdict_with_credits(&self, state: &State, needed: u64, t: Stamp) -> Verdict {
         let algorithm = self.algorithm(state);
         if needed <= self.status_with_credits(state, state.usage().status(&algorithm, t), t).remaining {
             return Verdict::granted();
@@ -97,7 +97,7 @@ impl EffectiveLimit<'_> {
 
     /// Takes credits for those of the `units` just added to the usage that exceed the allowance.
     #[inline]
-    pub(super) fn spend_credits(&self, state: &mut State, now: Moment, units: u64) {
+    pub(in crate::limit) fn spend_credits(&self, state: &mut State, now: Moment, units: u64) {
         if self.takes_credits(state) {
             let t = now.time;
             let covered = self.algorithm(state).size().saturating_add(state.spent_credits());
@@ -118,7 +118,7 @@ impl EffectiveLimit<'_> {
 
     /// Follows a change of the running total by `units`. If they are given back, `paid` is the moment of their charge, or
     /// `None` if that took no credits.
-    pub(super) fn correct_credits(&self, state: &mut State, now: Moment, units: i64, paid: Option<Moment>) {
+    pub(in crate::limit) fn correct_credits(&self, state: &mut State, now: Moment, units: i64, paid: Option<Moment>) {
         if units >= 0 {
             return self.spend_credits(state, now, units.unsigned_abs());
         }

@@ -8,11 +8,11 @@
 
 use std::sync::Arc;
 
-use super::first_use::FirstUseWindow;
 use super::lots::Moment;
 use super::record::{Charges, EndedWindow, Running, UsageRecord};
-use super::{EffectiveLimit, ForfeitedFraction, State};
 use crate::ids::Position;
+use crate::limit::first_use::FirstUseWindow;
+use crate::limit::{EffectiveLimit, ForfeitedFraction, State};
 use crate::policy::AlgorithmDef;
 use crate::units::Stamp;
 
@@ -43,7 +43,7 @@ impl EffectiveLimit<'_> {
 
     /// Returns the units of the running total, if there is one and the build has debug assertions.
     #[inline]
-    pub(super) fn debug_total(&self, state: &State, t: Stamp) -> Option<u64> {
+    pub(in crate::limit) fn debug_total(&self, state: &State, t: Stamp) -> Option<u64> {
         (cfg!(debug_assertions) && self.policy.record_usage && state.running().is_some()).then(|| {
             let (total, algorithm) = self.total(state);
             total.used_units(&algorithm, t)
@@ -52,7 +52,7 @@ impl EffectiveLimit<'_> {
 
     /// Asserts that the running total has changed by `units` since it was `before`. Its credits may limit a decrease.
     #[inline]
-    pub(super) fn debug_assert_total(&self, state: &State, t: Stamp, before: Option<u64>, units: i64) {
+    pub(in crate::limit) fn debug_assert_total(&self, state: &State, t: Stamp, before: Option<u64>, units: i64) {
         if let (Some(before), Some(after)) = (before, self.debug_total(state, t)) {
             let expected = before.saturating_add_signed(units);
             let is_limited = units < 0 && expected < after && expected < state.spent_credits();
@@ -61,7 +61,7 @@ impl EffectiveLimit<'_> {
     }
 
     /// Returns whether an override that has an end changes the window of a recorded key.
-    pub(super) fn sets_aside(&self, state: &State) -> bool {
+    pub(in crate::limit) fn sets_aside(&self, state: &State) -> bool {
         if crate::planted!(ShortOverrideEndsTotal) {
             return false;
         }
@@ -187,7 +187,7 @@ impl EffectiveLimit<'_> {
     }
 
     /// Ends the key's recorded window if its time is over by `t`, and makes closing ones final.
-    pub(super) fn end_window(&self, state: &mut State, t: Stamp) {
+    pub(in crate::limit) fn end_window(&self, state: &mut State, t: Stamp) {
         if state.record().is_none() {
             return;
         }

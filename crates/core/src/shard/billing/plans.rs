@@ -1,20 +1,20 @@
 //! The command that changes a key's plan. [`member`](super::member) orders the changes, and
-//! [`reassign`](super::keys) applies them to the key's states.
+//! [`reassign`](crate::shard::keys) applies them to the key's states.
 
-use super::Shard;
 use super::member::{Member, Transition};
 use crate::answer::Refusal;
 use crate::command::{Assign, AssignKind};
 use crate::ids::Position;
 use crate::key::Fingerprint;
 use crate::policy::{Assignment, PolicyDef};
+use crate::shard::Shard;
 use crate::table::Key;
 use crate::units::Stamp;
 use crate::{caps, reasons};
 
 impl Transition {
     /// Returns the transition by which `command` makes a key the member `after` at `t`.
-    pub(super) fn to(after: &Member, command: &Assign, t: Stamp) -> Transition {
+    pub(in crate::shard) fn to(after: &Member, command: &Assign, t: Stamp) -> Transition {
         match command.kind {
             AssignKind::Sync(_) => Transition::synced(after.assignment.clone(), t, command.top_up),
             _ => Transition::new(&command.change, t, command.top_up),
@@ -31,7 +31,7 @@ impl Shard {
     }
 
     /// Executes the command at `position`. Returns whether the key's assignment or its scheduled change is now another.
-    pub(super) fn assign(&mut self, command: &Assign, position: Position) -> Result<bool, Refusal> {
+    pub(in crate::shard) fn assign(&mut self, command: &Assign, position: Position) -> Result<bool, Refusal> {
         let (id, t) = (command.fingerprint(), self.stamp());
         self.keys.position = position;
         self.keys.advance_member(id);
@@ -47,13 +47,18 @@ impl Shard {
         Ok(self.member_at(command, t).subscription() != before.subscription())
     }
 
-    pub(super) fn member_at(&self, command: &Assign, t: Stamp) -> Member {
+    pub(in crate::shard) fn member_at(&self, command: &Assign, t: Stamp) -> Member {
         let stored = self.keys.assignments.get(command.fingerprint());
         stored.map_or_else(|| Member::absent(command.key()), |member| member.clone().at(t))
     }
 
     /// Returns what `command` makes of the member `before` at `t`, or the reason why it is refused.
-    pub(super) fn member_after(&self, command: &Assign, before: &Member, t: Stamp) -> Result<Member, Refusal> {
+    pub(in crate::shard) fn member_after(
+        &self,
+        command: &Assign,
+        before: &Member,
+        t: Stamp,
+    ) -> Result<Member, Refusal> {
         self.check_named_key(command)?;
         let mut outdated = before.clone();
         if let Some(timeline) = &mut outdated.timeline {
@@ -80,7 +85,7 @@ impl Shard {
         Ok(after)
     }
 
-    pub(super) fn check_named_key(&self, command: &Assign) -> Result<(), Refusal> {
+    pub(in crate::shard) fn check_named_key(&self, command: &Assign) -> Result<(), Refusal> {
         let is_foreign = self.keys.assignments.secret.is_some_and(|secret| secret != command.secret);
         if is_foreign || command.key().len() > caps::KEY_BYTES {
             Err(Refusal::Invalid(reasons::ASSIGNMENT))
@@ -89,12 +94,12 @@ impl Shard {
         }
     }
 
-    pub(super) fn check_plan(&self, plan: &str) -> Result<(), Refusal> {
+    pub(in crate::shard) fn check_plan(&self, plan: &str) -> Result<(), Refusal> {
         self.policy_defs().plan(plan).next().map(drop).ok_or(Refusal::Invalid(reasons::UNKNOWN_PLAN))
     }
 
     /// Returns the end of the period at `t` of a key that has the assignment `current`, and is to get `next`.
-    pub(super) fn period_end(
+    pub(in crate::shard) fn period_end(
         &self,
         command: &Assign,
         current: &Assignment,

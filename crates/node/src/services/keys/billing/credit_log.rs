@@ -10,7 +10,8 @@ use serde_json::json;
 
 /// Logs `change`. `expires` is the expiry that the shard has stored for the lot.
 pub(super) fn write(policy: &str, change: &CreditChange, expires: Option<Stamp>) {
-    tracing::info!("acknowledged {}", line(policy, change, expires));
+    // Log filters and recovery match this target, so it does not follow the module's path.
+    tracing::info!(target: "quorate_node::services::keys::credit_log", "acknowledged {}", line(policy, change, expires));
 }
 
 fn line(policy: &str, change: &CreditChange, expires: Option<Stamp>) -> String {

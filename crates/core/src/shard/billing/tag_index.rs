@@ -20,7 +20,7 @@ const INDEX_OVERHEAD: usize = 4;
 type Index = Box<[(u64, u64)]>;
 
 #[derive(Debug, Default)]
-pub(super) struct TagIndexes(Mutex<Cache>);
+pub(in crate::shard) struct TagIndexes(Mutex<Cache>);
 
 #[derive(Debug, Default)]
 struct Cache {
@@ -31,7 +31,7 @@ struct Cache {
 
 /// The cache has no space for the tag.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Full;
+pub(in crate::shard) struct Full;
 
 impl Clone for TagIndexes {
     fn clone(&self) -> Self {
@@ -45,7 +45,11 @@ impl TagIndexes {
     }
 
     /// Returns the table hash of the member that `key` belongs to. `members` lists the tag's keys for its [`Index`].
-    pub(super) fn find(&self, key: Key, members: impl FnOnce() -> Vec<(u64, u64)>) -> Result<Option<u64>, Full> {
+    pub(in crate::shard) fn find(
+        &self,
+        key: Key,
+        members: impl FnOnce() -> Vec<(u64, u64)>,
+    ) -> Result<Option<u64>, Full> {
         let search = |index: &Index| {
             let at = index.partition_point(|(hash, _)| *hash < key.fingerprint.table);
             index.get(at).filter(|(hash, _)| *hash == key.fingerprint.table).map(|(_, member)| *member)
@@ -70,7 +74,7 @@ impl TagIndexes {
     }
 
     /// Drops the indexes of the tag with this ring hash, which has gained or lost a member.
-    pub(super) fn forget(&mut self, ring: u64) {
+    pub(in crate::shard) fn forget(&mut self, ring: u64) {
         let cache = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
         while let Some((&tag, index)) = cache.by_tag.range((ring, PolicyId(0))..=(ring, PolicyId(u32::MAX))).next() {
             cache.keys -= index.len() + INDEX_OVERHEAD;

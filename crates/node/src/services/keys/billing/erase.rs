@@ -23,7 +23,10 @@ use crate::services::forward::{Forwarder, Repeat, Served, ServiceCall, ShardLead
 use crate::services::ingress::error;
 
 impl ServiceCall {
-    pub(super) async fn erase(mut self, request: v1::EraseRequest) -> Result<v1::EraseResponse, Status> {
+    pub(in crate::services::keys) async fn erase(
+        mut self,
+        request: v1::EraseRequest,
+    ) -> Result<v1::EraseResponse, Status> {
         check_key(&request.key)?;
         self.validated(|state| require_feature(state, Feature::ERASURE)).await?;
         Box::pin(self.catch_up()).await?;

@@ -18,11 +18,11 @@ use crate::units::Stamp;
 pub(crate) const NEVER: Stamp = Stamp(i64::MAX);
 
 /// The accounted sizes of the parts of a wallet, without the text of IDs. They are part of how commands decide.
-pub(super) struct Sizes {
-    pub(super) wallet: u64,
-    pub(super) lot: u64,
-    pub(super) draw: u64,
-    pub(super) closed: u64,
+pub(in crate::limit) struct Sizes {
+    pub(in crate::limit) wallet: u64,
+    pub(in crate::limit) lot: u64,
+    pub(in crate::limit) draw: u64,
+    pub(in crate::limit) closed: u64,
 }
 
 /// The format of a wallet. A shard of version 7 upgrades a wallet when it first changes it.
@@ -35,7 +35,7 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    pub(super) const fn sizes(self) -> Sizes {
+    pub(in crate::limit) const fn sizes(self) -> Sizes {
         match self {
             Format::Version6 => Sizes { wallet: 64, lot: 80, draw: 32, closed: 64 },
             Format::Version7 => Sizes { wallet: 128, lot: 96, draw: 48, closed: 80 },
@@ -89,7 +89,7 @@ pub(crate) struct PartialVoid {
 }
 
 impl Lot {
-    pub(super) fn new(id: &str, units: u64, expires: Stamp, t: Stamp) -> Lot {
+    pub(in crate::limit) fn new(id: &str, units: u64, expires: Stamp, t: Stamp) -> Lot {
         Lot {
             id: id.into(),
             units,
@@ -112,7 +112,7 @@ impl Lot {
         self.units == 0 && self.voided_at == NEVER
     }
 
-    pub(super) fn available(&self, t: Stamp) -> u64 {
+    pub(in crate::limit) fn available(&self, t: Stamp) -> u64 {
         if self.is_live(t) { self.left } else { 0 }
     }
 
@@ -125,12 +125,12 @@ impl Lot {
     }
 
     /// Returns the units that a partial void will take if they return to the lot.
-    pub(super) fn uncollected(&self) -> u64 {
+    pub(in crate::limit) fn uncollected(&self) -> u64 {
         self.partial_void.as_ref().map_or(0, |void| void.units.min(self.units) - void.collected)
     }
 
     /// Gives a partial void what it lacks, as far as the lot has units left.
-    pub(super) fn collect(&mut self) {
+    pub(in crate::limit) fn collect(&mut self) {
         let units = self.uncollected().min(self.left);
         if let Some(void) = &mut self.partial_void {
             void.collected += units;
@@ -138,16 +138,16 @@ impl Lot {
         }
     }
 
-    pub(super) fn draw_of(&self, account: u64) -> Option<usize> {
+    pub(in crate::limit) fn draw_of(&self, account: u64) -> Option<usize> {
         self.draws.iter().position(|draw| draw.account == account)
     }
 
-    pub(super) fn forget_at(&self) -> Stamp {
+    pub(in crate::limit) fn forget_at(&self) -> Stamp {
         if self.draws.is_empty() { Stamp(self.idle_from.0.saturating_add(caps::LOT_ID_TTL.0)) } else { NEVER }
     }
 
     /// Returns whether a decoded lot has no more units than were added.
-    pub(super) fn adds_up(&self) -> bool {
+    pub(in crate::limit) fn adds_up(&self) -> bool {
         let kept = self.left.saturating_add(self.collected());
         let units = self.draws.iter().map(|draw| draw.units).fold(kept, u64::saturating_add);
         units <= self.units
@@ -244,18 +244,18 @@ impl Lots {
         self.format
     }
 
-    pub(super) fn upgrade(&mut self) {
+    pub(in crate::limit) fn upgrade(&mut self) {
         if self.format != Format::Version7 {
             *self = Lots::new(std::mem::take(&mut self.all), Format::Version7);
         }
     }
 
-    pub(super) fn find(&self, id: &str) -> Option<usize> {
+    pub(in crate::limit) fn find(&self, id: &str) -> Option<usize> {
         self.all.iter().position(|lot| *lot.id == *id)
     }
 
     /// Returns the units that can be spent at `t`, which must not be before the last change.
-    pub(super) fn available(&self, t: Stamp) -> u64 {
+    pub(in crate::limit) fn available(&self, t: Stamp) -> u64 {
         let expired = self.all[self.next as usize..].iter().take_while(|lot| lot.expires <= t);
         let available = self.unvoided - expired.map(Lot::unvoided).sum::<u64>();
         debug_assert_eq!(available, self.all.iter().map(|lot| lot.available(t)).sum::<u64>(), "the sum is out of date");
@@ -263,7 +263,7 @@ impl Lots {
     }
 
     /// Returns the index of the first lot that has units at `t`.
-    pub(super) fn next_available(&mut self, t: Stamp) -> Option<usize> {
+    pub(in crate::limit) fn next_available(&mut self, t: Stamp) -> Option<usize> {
         while let Some(lot) = self.all.get(self.next as usize) {
             if lot.available(t) > 0 {
                 return Some(self.next as usize);
@@ -275,7 +275,7 @@ impl Lots {
     }
 
     /// Changes the lot at index `at`, at time `t`. `change` must keep its expiry.
-    pub(super) fn edit<T>(&mut self, at: usize, t: Stamp, change: impl FnOnce(&mut Lot) -> T) -> T {
+    pub(in crate::limit) fn edit<T>(&mut self, at: usize, t: Stamp, change: impl FnOnce(&mut Lot) -> T) -> T {
         let lot = &mut self.all[at];
         let forget_at = lot.forget_at();
         self.bytes -= lot.bytes(self.format);
@@ -310,22 +310,22 @@ impl Lots {
     }
 
     /// Drops the IDs that have been kept long enough at `t`.
-    pub(super) fn tidy(&mut self, t: Stamp) {
+    pub(in crate::limit) fn tidy(&mut self, t: Stamp) {
         if self.forget_at <= t {
             self.edit_all(|lots| lots.retain(|lot| t < lot.forget_at()));
         }
         self.next_available(t);
     }
 
-    pub(super) fn forget_at(&self) -> Stamp {
+    pub(in crate::limit) fn forget_at(&self) -> Stamp {
         self.forget_at
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(in crate::limit) fn bytes(&self) -> u64 {
         self.bytes.into()
     }
 
-    pub(super) fn hash(&self, hash: Hash) -> Hash {
+    pub(in crate::limit) fn hash(&self, hash: Hash) -> Hash {
         match self.format {
             Format::Version6 => self.all.iter().fold(hash, |hash, lot| lot.hash(hash)),
             Format::Version7 => hash.word(self.digest),

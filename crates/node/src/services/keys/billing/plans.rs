@@ -7,12 +7,12 @@ use quorate_proto::convert::keys::{check_plans, list_plans, page_size};
 use quorate_proto::v1::{self, keys_call, plans_server};
 use tonic::{Request, Status};
 
-use super::paging::Remaining;
-use super::{Keys, Reply};
 use crate::control::Feature;
 use crate::services::admin::Cluster;
 use crate::services::admin::catch_up::Freshness;
 use crate::services::forward::{Served, ServiceCall, ShardLeader, require_feature};
+use crate::services::keys::paging::Remaining;
+use crate::services::keys::{Keys, Reply};
 
 #[tonic::async_trait]
 impl<C: Cluster> plans_server::Plans for Keys<C> {
@@ -68,7 +68,7 @@ impl<C: Cluster> plans_server::Plans for Keys<C> {
 
 impl ServiceCall {
     /// Fails unless the cluster has plans, all of `names` exist, and the caller may use them.
-    pub(super) async fn permit_plans(&mut self, names: BTreeSet<&str>) -> Result<(), Status> {
+    pub(in crate::services::keys) async fn permit_plans(&mut self, names: BTreeSet<&str>) -> Result<(), Status> {
         let names = Vec::from_iter(names);
         self.validated(|state| require_feature(state, Feature::PLANS).and(check_plans(state.policy_defs(), &names)))
             .await?;

@@ -1,0 +1,20 @@
+//! Billing: plans, usage records and credits in a shard. Skip this folder unless you work on one of those.
+//!
+//! - `assignments` is the table of keys with a plan. `member` is one entry, with its `scoped_removals`. `tag_index` and
+//!   `plan_codec` index and encode them.
+//! - `plans` and `plan_sync` assign keys, and `preview` says what an assignment would do.
+//! - `recording` starts a key's usage record, `credits` adds and describes its lots, and `erase` removes the key.
+//! - `listing` lists assignments and totals, a page at a time.
+
+pub(crate) mod assignments;
+pub(crate) mod credits;
+pub(crate) mod erase;
+pub(crate) mod listing;
+pub(super) mod member;
+pub(super) mod plan_codec;
+mod plan_sync;
+mod plans;
+pub(crate) mod preview;
+mod recording;
+mod scoped_removals;
+mod tag_index;
