@@ -5,7 +5,7 @@
 const { watchReplay } = require("./charge.js");
 const { QuorateError } = require("./error.js");
 const { stackedHeaders } = require("./headers.js");
-const { addressKey, bounded } = require("./keys.js");
+const { addressKey, bounded, sentRequestId } = require("./keys.js");
 const { LateKeys } = require("./late-keys.js");
 const { FROM_MIDDLEWARE, flag, only } = require("./options.js");
 const { sleep } = require("./time.js");
@@ -25,7 +25,6 @@ const { warn } = require("./warn.js");
 
 const RULE = ["policy", "key", "cost", "skip"];
 const OPTIONS = ["client", "limits", "requestId", "requestTtlMs", "refundIfLate"];
-const LONGEST_REQUEST_ID_BYTES = 255;
 const NO_ADDRESS =
   'requests without a client address get 400; on a Unix socket, set "trust proxy" to the number of proxies, ' +
   "and if the framework has no request.ip, pass a key function";
@@ -121,7 +120,7 @@ function admitter(factory, settings, otherOptions = []) {
     const options = { refundIfLate };
     const id = (await requestId?.(request)) ?? "";
     if (id !== "") {
-      options.requestId = typeof id === "string" ? await bounded(id, LONGEST_REQUEST_ID_BYTES) : id;
+      options.requestId = typeof id === "string" ? await sentRequestId(id) : id;
       options.requestTtlMs = requestTtlMs;
       options.chargeIfRefunded = true;
       options[FROM_MIDDLEWARE] = true;
