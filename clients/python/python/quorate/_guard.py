@@ -12,7 +12,7 @@ from uuid import UUID
 from ._addresses import NO_ADDRESS, Origin, address_key
 from ._base import BaseClient
 from ._errors import CostAboveMaxError, Error, InvalidError, UnavailableError
-from ._keys import REQUEST_ID_BYTES, bounded
+from ._keys import bounded, sent_id
 from ._late_keys import REVIEWS, Context, LateKeys
 from ._log import SETUP_INTERVAL_SECONDS, Warnings
 from ._native import Decision, Permit, Responder
@@ -232,7 +232,7 @@ class Guard(Generic[Request]):
             return None
         if isinstance(value, bool) or not isinstance(value, str | int | UUID):
             raise InvalidError(f"the function `request_id` must return a str, an int, a UUID or None, not {value!r}")
-        return bounded(str(value).encode(errors="backslashreplace").decode(), REQUEST_ID_BYTES)
+        return sent_id(str(value))
 
     def admit(self, request: Request, context: Context) -> Steps[Admitted | Rejected | None]:
         """Checks the request's limits, and serves a leaky bucket's delay. Returns None if there is none to check."""
