@@ -34,6 +34,7 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate_core::ShardId;
+use quorate_proto::convert::limits;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::auto_refund::{PendingCheck, RefundGuard};
@@ -437,12 +438,12 @@ fn is_allowed(parts: &[Decision]) -> bool {
     parts.iter().all(|part| part.allowed)
 }
 
-/// Returns the denial with the longest wait. One without `retry_after` is permanent, so it counts as the longest.
+/// Returns the denial with the longest wait.
 fn longest_denial(parts: &[Decision]) -> Option<&Decision> {
     if quorate_core::planted!(FirstShardWaitReported) {
         return parts.iter().find(|part| !part.allowed);
     }
-    parts.iter().filter(|part| !part.allowed).max_by_key(|part| (part.retry_after.is_none(), part.retry_after))
+    limits::longest_denial(parts.iter().filter(|part| !part.allowed), |part| part.retry_after)
 }
 
 impl Decision {

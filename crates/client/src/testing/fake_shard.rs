@@ -8,6 +8,7 @@ use quorate_core::{
     PolicyId, Receipt, RecentCharges, Refusal, Sequence, SessionId, Shard, ShardCommand, ShardEntry, ShardId,
     ShardVersion, Stamp, Term,
 };
+use quorate_proto::convert::limits::longest_denial;
 
 /// The counters for one key under one policy. The `FakeCluster` methods with the same names describe them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -239,12 +240,9 @@ fn limits(command: &ShardCommand) -> &[Limit] {
 
 /// Recomputes the overall verdict of a decision from its individual limits.
 fn recompute_verdict(decision: &mut Decision) {
-    let denied = || decision.limits.iter().filter(|limit| !limit.allowed && !limit.shadow);
-    let mut waits = denied().map(|limit| limit.retry_after);
-    let longest = waits.try_fold(Micros(0), |longest, wait| Some(longest.max(wait?)));
-    let allowed = denied().next().is_none();
-    decision.allowed = allowed;
-    decision.retry_after = longest.filter(|_| !allowed);
+    let denied = decision.limits.iter().filter(|limit| !limit.allowed && !limit.shadow);
+    let longest = longest_denial(denied, |limit| limit.retry_after);
+    (decision.allowed, decision.retry_after) = (longest.is_none(), longest.and_then(|limit| limit.retry_after));
     decision.shadow_denied = matches!(&decision.limits[..], [only] if only.shadow && !only.allowed);
     decision.delay = None;
 }

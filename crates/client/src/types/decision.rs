@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::{Cost, DenialReason, LimitAnswer, PolicyId, PolicyVersion, Receipt, ShardId};
+use quorate_proto::convert::limits::may_have_spent_credits;
 
 use super::charge::StoredCharge;
 use super::check_spec::{CheckSpec, Limit};
@@ -332,11 +333,6 @@ impl Decision {
         decision.summarize_limits();
         decision
     }
-}
-
-/// Returns whether a charge has left no allowance. Its answer then does not tell how many credits a refund returns.
-pub(crate) fn may_have_spent_credits(cost: u64, remaining: u64, balance: i64) -> bool {
-    cost > 0 && remaining <= balance.max(0).unsigned_abs()
 }
 
 impl LimitDecision {

@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use quorate_core::Micros;
+use quorate_proto::convert::limits;
 
 /// Maximum size of a request, in bytes.
 pub const LIMITS_MESSAGE_BYTES: usize = 64 << 10;
 /// Default time to live of a reservation.
-pub const RESERVATION_TTL: Micros = Micros(60_000_000);
+pub const RESERVATION_TTL: Micros = limits::RESERVATION_TTL;
 /// Lifetime of a check's handle. It is short, because a shard remembers a spent handle until it expires.
-pub const REFUND_HANDLE_TTL: Micros = Micros(600_000_000);
+pub const REFUND_HANDLE_TTL: Micros = limits::REFUND_HANDLE_TTL;
 /// The time by which a handle outlives its permits' `ttl`.
-pub const PERMIT_HANDLE_GRACE: Micros = Micros(24 * 3_600_000_000);
+pub const PERMIT_HANDLE_GRACE: Micros = limits::PERMIT_HANDLE_GRACE;
 /// The time that a shard remembers the answer to a release.
 pub const RELEASE_RECORD_TTL: Micros = Micros(600_000_000);
 /// The time by which the records of a call's steps outlive its idempotency key, so that a call in progress can finish.

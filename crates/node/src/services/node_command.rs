@@ -5,10 +5,11 @@
 use bytes::Bytes;
 use quorate_core::reasons::Reason;
 use quorate_core::{
-    Answer, AttemptStep, Charge, Check, CheckKind, CommandResult, Cost, Fingerprint, HashRange, IdempotencyKey, Limit,
-    LimitOptions, Micros, PolicyId, Receipt, RecordClass, RecordOptions, Refusal, Retention, Shard, ShardCommand,
-    ShardId, ShardVersion, Stamp, reasons,
+    Answer, AttemptStep, Charge, CommandResult, Cost, Fingerprint, HashRange, IdempotencyKey, Micros, PolicyId,
+    Receipt, RecordClass, RecordOptions, Refusal, Retention, Shard, ShardCommand, ShardId, ShardVersion, Stamp,
+    reasons,
 };
+use quorate_proto::convert::limits::{self, tightest};
 use quorate_proto::convert::{mark_from_wire, pack_answers, receipt_from_wire};
 use quorate_proto::trailers;
 use quorate_proto::v1::ended::Cause;
@@ -215,27 +216,11 @@ pub(super) fn lost_permits_of(shard: &Shard, now: Stamp, grant: &v1::Grant) -> R
     Ok(grant.charges.iter().zip(&charges).filter(|(_, charge)| is_lost(charge)).map(|(wire, _)| wire.index).collect())
 }
 
-/// Returns the limit with the least remaining. Enforced limits come first.
-pub(super) fn tightest(allowances: impl Iterator<Item = v1::Allowance>) -> Option<v1::Allowance> {
-    allowances.min_by_key(|it| (it.shadow, it.remaining, std::cmp::Reverse(it.reset_after_us)))
-}
-
 /// Returns the current state of the [`tightest`] limit of `settlement` that `shard` has, and that is not fixed.
 fn allowance_after(shard: &Shard, settlement: &v1::Settlement) -> Option<v1::Allowance> {
     let allowance = |charge: &v1::HashedCharge| {
         let key = Fingerprint { ring: charge.ring_hash, table: charge.table_hash };
-        let limit = Limit { policy: PolicyId(charge.policy), key, cost: Cost::ZERO };
-        let peek = Check { limits: [limit].into(), peek: true, max_delay: None };
-        let options = LimitOptions { limit: charge.caller_limit, ..LimitOptions::default() };
-        let peek = ShardCommand::from_check(peek, CheckKind::Check, &[options]);
-        let Answer::Decision(decision) = shard.peek(shard.stamp(), peek.as_check()?) else { return None };
-        decision.limits.first().map(|limit| v1::Allowance {
-            shadow: limit.shadow,
-            limit: limit.limit,
-            remaining: limit.remaining,
-            used: limit.used(),
-            reset_after_us: limit.reset_after.0.unsigned_abs(),
-        })
+        limits::allowance(shard, shard.stamp(), PolicyId(charge.policy), key, charge.caller_limit)
     };
     let held = settlement.grant.as_ref()?.charges.iter().filter(|it| settlement.fixed.unbounded_shr(it.index) & 1 == 0);
     tightest(held.filter_map(allowance))

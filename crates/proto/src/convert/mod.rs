@@ -20,6 +20,8 @@ mod key_report;
 pub mod keys;
 mod kinds;
 mod limit_options;
+#[doc(hidden)]
+pub mod limits;
 #[cfg(test)]
 mod operation_tests;
 pub(crate) mod options;

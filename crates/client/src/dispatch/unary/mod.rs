@@ -315,7 +315,7 @@ pub(crate) fn to_reservation(call: v1::LimitsCheckRequest, ttl: Option<Duration>
 }
 
 /// Reverses [`to_wire`], for a call that is no peek.
-fn to_spec(limits: &[v1::CallerLimit], max_delay_us: Option<u64>) -> CheckSpec<'_> {
+pub(crate) fn to_spec(limits: &[v1::CallerLimit], max_delay_us: Option<u64>) -> CheckSpec<'_> {
     let limits =
         limits.iter().map(|one| limit(&one.policy, &one.key).cost(one.cost.unwrap_or(1)).with_options(one.options()));
     CheckSpec { max_delay: max_delay_us.map(Duration::from_micros), ..limits.collect() }

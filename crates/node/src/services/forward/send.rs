@@ -1,6 +1,7 @@
 //! Sends one command to the leader of a shard, and decodes its answer.
 
 use quorate_core::{Answer, HashRange, IdempotencyKey, Micros, Receipt, Retention, Stamp};
+use quorate_proto::convert::limits::tightest;
 use quorate_proto::convert::{FrameHead, FramePacker, Outcome, unpack_answer};
 use quorate_proto::v1::node_command::Command;
 use quorate_proto::v1::record_options::{Attempt, Class};
@@ -12,7 +13,7 @@ use super::errors::{DIVIDED, charged, may_have_charged, mismatch, refusal, refus
 use super::remainder::{first_hash, outside};
 use super::route::{Repeat, Routed};
 use crate::auth::Action;
-use crate::services::node_command::{range_from_wire, record_to_wire, tightest};
+use crate::services::node_command::{range_from_wire, record_to_wire};
 
 /// The audit log's note on a change that was sent but not confirmed.
 pub(crate) const UNCONFIRMED: &str = "not confirmed, but possibly applied";

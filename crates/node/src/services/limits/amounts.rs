@@ -1,6 +1,7 @@
 //! Carries the caller's list of limits from a reservation to its settlement, in the handle.
 
-use quorate_core::{Amounts, Cost, ListedLimit, PolicyId};
+use quorate_core::{Cost, ListedLimit, PolicyId};
+use quorate_proto::convert::limits::{listed, settled_amounts};
 use quorate_proto::v1;
 use tonic::Status;
 
@@ -11,11 +12,12 @@ pub(super) fn to_listed(limits: &[v1::CallerLimit], decision: &v1::CheckResponse
     if decision.limits.iter().filter(|limit| limit.charged).count() == limits.len() {
         return Vec::new();
     }
-    let listed = |limit: &v1::CallerLimit| {
-        let decided = decision.limits.iter().position(|it| it.policy == limit.policy && it.key == limit.key);
-        v1::ListedLimit { cost: limit.cost.unwrap_or(1), fixed: limit.fixed, decided: decided.map(|at| at as u32) }
+    let to_wire = |limit: ListedLimit| v1::ListedLimit {
+        cost: limit.cost.unwrap_or(1),
+        fixed: limit.is_fixed,
+        decided: limit.decided.map(|at| at as u32),
     };
-    limits.iter().map(listed).collect()
+    listed(limits, decision).into_iter().map(to_wire).collect()
 }
 
 /// Returns whether the limit at `index` in a reservation's decision is fixed.
@@ -29,18 +31,7 @@ pub(super) fn resolve(
     contents: &v1::HandleContents,
     request: &v1::SettleRequest,
 ) -> Result<Vec<u64>, Status> {
-    let amounts = match (&request.actual[..], &request.named[..]) {
-        ([units], []) => Amounts::same(*units),
-        (units, []) => Amounts::list(units),
-        ([], named) => Amounts::named(named.iter().map(|it| (&it.policy, it.units))),
-        _ => return Err(Status::invalid_argument("the settlement has both `actual` and `named`; send one of them")),
-    };
-    match amounts.per_decided_limit(&listed_limits(state, contents)) {
-        Ok(costs) => Ok(costs.into_iter().map(Cost::get).collect()),
-        Err(problem) => {
-            Err(Status::invalid_argument(format!("{problem}; nothing was changed, and the handle stays usable")))
-        }
-    }
+    Ok(settled_amounts(request, &listed_limits(state, contents))?.into_iter().map(Cost::get).collect())
 }
 
 fn listed_limits(state: &ControlState, contents: &v1::HandleContents) -> Vec<ListedLimit> {

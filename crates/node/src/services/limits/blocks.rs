@@ -1,12 +1,10 @@
 //! The call that blocks a key.
 
-use quorate_core::Micros;
-use quorate_core::caps::LONGEST_US;
+use quorate_proto::convert::limits::{blocked, from_us};
 use quorate_proto::convert::{CommandKind, FramePacker};
 use quorate_proto::v1;
 use tonic::Status;
 
-use super::response::us;
 use super::sharded::{decided, normalize};
 use crate::auth::{Action, Permission, block_detail};
 use crate::control::Feature;
@@ -30,13 +28,11 @@ impl ServiceCall {
             self.confirm_caller().await?;
         }
         let mut packer = FramePacker::default();
-        let duration = Micros(duration_us.min(LONGEST_US as u64) as i64);
-        packer.block(0, policy_named(&self.state, &name)?.id, key.as_bytes(), duration);
+        packer.block(0, policy_named(&self.state, &name)?.id, key.as_bytes(), from_us(duration_us));
         let result = self.send(self.hash_of(&key), Outgoing::new(self.frame(packer), RetrySafety::Idempotent)).await;
         if is_long || self.access.is_operator() || (is_admin_call && !self.access.is_authenticated()) {
             self.audit(&result, Action::KeyBlock, &name, &key, &block_detail(duration_us));
         }
-        let rest = decided(result?)?.answer.limits.first().and_then(|limit| limit.retry_after);
-        Ok(v1::BlockResponse { blocked_for_us: rest.map_or(0, us) })
+        Ok(blocked(&decided(result?)?.answer))
     }
 }

@@ -4,9 +4,9 @@ use std::mem::take;
 use std::sync::Arc;
 
 use quorate_core::Micros;
-use quorate_core::caps::{LONGEST_US, RESERVATION};
+use quorate_proto::convert::FramePacker;
 use quorate_proto::convert::keys::check_units;
-use quorate_proto::convert::{FramePacker, receipt_to_wire};
+use quorate_proto::convert::limits::{self, from_us};
 use quorate_proto::v1;
 use quorate_proto::v1::handle_contents::Kind;
 use quorate_proto::v1::node_command::Command;
@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::multi_shard::Outcome;
 use super::records::{CallId, Protection};
-use super::response::{is_replayed, merge, us};
+use super::response::{is_replayed, merge};
 use super::sharded::{
     ChargeKind, Decided, NO_POLICY, Part, RoutedLimit, ShardedCheck, decided, name_missing_policy, normalize,
 };
@@ -38,14 +38,12 @@ impl ServiceCall {
         let key = self
             .identify(take(&mut request.idempotency_key), id, &request.limits[0].key, request_id::CHECK, &*request)
             .await?;
-        let kind = ChargeKind::Check { max_delay: request.max_delay_us.map(delay), is_refundable: request.refundable };
+        let kind =
+            ChargeKind::Check { max_delay: request.max_delay_us.map(from_us), is_refundable: request.refundable };
         let key = key.filter(|_| !request.peek);
         let mut check = self.shard_check(permission, &request.limits, kind, key).await?;
         check.correctable_for = request.refundable.then_some(caps::REFUND_HANDLE_TTL);
-        if request.require_permit && !check.has_permits() && check.missing_policy.is_none() {
-            let problem = "no policy of the check is a concurrency limit, so it has no permits; nothing was charged";
-            return Err(Status::invalid_argument(problem));
-        }
+        limits::check_permits(request, check.has_permits() || check.missing_policy.is_some())?;
         Ok((check, key))
     }
 
@@ -95,15 +93,9 @@ impl ServiceCall {
         id: Option<v1::RequestId>,
     ) -> Result<(ShardedCheck, Option<CallId>), Status> {
         request.limits = normalize(take(&mut request.limits))?;
-        let ttl_us = *request.ttl_us.get_or_insert(us(caps::RESERVATION_TTL));
-        if !(1..=us(RESERVATION)).contains(&ttl_us) {
-            let problem =
-                format!("the reservation's ttl is {ttl_us} microseconds; it must be from 1 microsecond to one hour");
-            return Err(Status::invalid_argument(problem));
-        }
-        let ttl = Micros(ttl_us as i64);
+        let ttl = limits::reservation_ttl(&mut request)?;
         // The delay is no part of the content, because a repeat has less time left, or comes from an older client.
-        let kind = ChargeKind::Reserve { ttl, max_delay: request.max_delay_us.take().map(delay) };
+        let kind = ChargeKind::Reserve { ttl, max_delay: request.max_delay_us.take().map(from_us) };
         let key =
             self.identify(take(&mut request.idempotency_key), id, &request.limits[0].key, "Reserve", &request).await?;
         let check = self.shard_check(Permission::Reserve, &request.limits, kind, key).await?;
@@ -180,17 +172,7 @@ impl ServiceCall {
             self.audit(&result, Action::KeyGiveBack, name, key, &detail);
         }
         let Executed { receipt, answer: decision, replayed, .. } = decided(result?)?;
-        let after = decision.limits.first();
-        let response = v1::LimitsAdjustResponse {
-            limit: after.map_or(u64::MAX, |after| after.limit),
-            remaining: after.map_or(u64::MAX, |after| after.remaining),
-            reset_after_us: after.map_or(0, |after| us(after.reset_after)),
-            used: Some(after.map_or(0, |after| after.used())),
-            credits: after.and_then(|after| after.credits()),
-            given_back: decision.given_back(),
-            receipt: Some(receipt_to_wire(&receipt)),
-        };
-        Ok((response, replayed))
+        Ok((limits::adjusted(&decision, &receipt), replayed))
     }
 
     /// Returns the handle of a granted check or reservation. It depends only on the stored answers, so every repeat
@@ -241,15 +223,9 @@ impl ServiceCall {
     }
 }
 
-fn delay(us: u64) -> Micros {
-    Micros(us.min(LONGEST_US as u64) as i64)
-}
-
-/// Returns the lifetime of a handle for permits. A key that has just granted a permit recovers after the permit's
-/// `ttl`.
+/// Returns the lifetime of a handle for the permits of `check`.
 fn permit_lifetime(check: &ShardedCheck, outcomes: &[Outcome]) -> Micros {
     let parts = check.parts.iter().zip(outcomes.iter().filter_map(Outcome::decided));
     let permits = parts.flat_map(|(part, decided)| part.answers(decided)).filter(|(limit, _)| limit.is_concurrency);
-    let ttl = permits.map(|(_, answer)| answer.reset_after.0).max().unwrap_or_default();
-    Micros(ttl.saturating_add(caps::PERMIT_HANDLE_GRACE.0))
+    limits::permit_lifetime(permits.map(|(_, answer)| answer))
 }

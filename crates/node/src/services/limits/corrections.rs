@@ -10,6 +10,7 @@ use std::mem::take;
 use futures::future::join_all;
 use prost::Message;
 use quorate_core::{PolicyId, ShardId};
+use quorate_proto::convert::limits::tightest;
 use quorate_proto::v1::handle_contents::Kind;
 use quorate_proto::v1::node_command::Command;
 use quorate_proto::v1::record_options::Class;
@@ -25,7 +26,6 @@ use crate::caps;
 use crate::control::ControlState;
 use crate::services::forward::errors::{charged, has_reason, may_have_charged};
 use crate::services::forward::{Denials, Executed, Outgoing, RetrySafety, ServiceCall};
-use crate::services::node_command::tightest;
 
 const RELEASE: &str = "release";
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use quorate_client::task;
 use quorate_core::reasons;
-use quorate_proto::v1::ended::Cause;
+use quorate_proto::convert::limits::{self, StoredAnswer};
 use quorate_proto::v1::give_up_request::Call;
 use quorate_proto::v1::handle_contents::Kind;
 use quorate_proto::v1::record_options::Attempt;
@@ -87,7 +87,7 @@ impl ServiceCall {
     ) -> Result<Option<v1::Ended>, Status> {
         let mut ended = self.ended(check, outcomes, decision).await?;
         let is_abandoned = check.record.is_abandoned;
-        if is_abandoned && decision.allowed && !is_refunded_in_full(ended.as_ref()) {
+        if is_abandoned && decision.allowed && !ended.as_ref().is_some_and(v1::Ended::is_refunded_in_full) {
             let finished = Box::pin(self.finish_give_up(key, (check, outcomes), decision, random)).await;
             ended = finished.map_err(|status| charged(status, true))?;
         }
@@ -95,13 +95,15 @@ impl ServiceCall {
         if quorate_core::planted!(RepeatServedOnRefundedGrant) && is_abandoned && decision.allowed {
             return Ok(None);
         }
-        let moves_on = if decision.allowed {
-            is_refunded_in_full(ended.as_ref()) && (is_abandoned || attempt.after_refund)
+        let stored = if decision.allowed {
+            StoredAnswer::Grant { ended: ended.as_ref(), is_abandoned }
         } else {
-            is_finished_denial(outcomes, decision)
-                && (attempt.after_denial || (attempt.after_lapsed_denial && has_lapsed(outcomes)))
+            StoredAnswer::Denial {
+                is_finished: is_finished_denial(outcomes, decision),
+                has_lapsed: has_lapsed(outcomes),
+            }
         };
-        if !moves_on {
+        if !limits::moves_on(attempt, stored) {
             return Ok(ended);
         }
         let step = Outgoing::claim(key.record).with_attempt(Some(Attempt::SupersedesUs(check.record.now.0)));
@@ -164,11 +166,6 @@ fn explain_reuse(status: Status) -> Status {
     refused(trailers::KEY_REUSED, "the request ID belongs to another call; give up with the call's original content")
 }
 
-/// Returns whether a new charge would bill nothing twice. A refund cannot lower a total that is final.
-fn is_refunded_in_full(ended: Option<&v1::Ended>) -> bool {
-    ended.is_some_and(|ended| ended.cause() == Cause::Refunded && ended.charged.iter().all(|units| *units == 0))
-}
-
 /// Returns whether `decision` is an earlier call's denial, and no part of it can still be charged.
 fn is_finished_denial(outcomes: &[Outcome], decision: &v1::CheckResponse) -> bool {
     let is_denied = |outcome: &Outcome| outcome.decided().is_some_and(|part| part.replayed && !part.answer.allowed);
@@ -180,7 +177,5 @@ fn is_finished_denial(outcomes: &[Outcome], decision: &v1::CheckResponse) -> boo
 /// Returns whether the `retry_after` of each denied part has passed, by the time of its shard.
 fn has_lapsed(outcomes: &[Outcome]) -> bool {
     let mut denied = outcomes.iter().filter_map(Outcome::decided).filter(|part| !part.answer.allowed);
-    denied.all(|part| {
-        part.answer.retry_after.is_some_and(|wait| part.receipt.stamp.saturating_add(wait) <= part.record.now)
-    })
+    denied.all(|part| limits::has_lapsed(&part.answer, &part.receipt, part.record.now))
 }

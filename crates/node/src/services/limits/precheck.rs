@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_core::ShardVersion;
+use quorate_proto::convert::limits::to_us;
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::execute::Decisions;
 use super::multi_shard::Outcome;
 use super::records::Scope;
-use super::response::us;
 use super::sharded::{Ask, ShardedCheck};
 use crate::random::Random;
 use crate::services::forward::{Denials, RetrySafety, ServiceCall};
@@ -61,7 +61,7 @@ impl ServiceCall {
         for (part, outcome) in check.parts.iter().zip(outcomes) {
             let Some(decided) = outcome.decided() else { continue };
             for (limit, answer) in part.answers(decided).filter(|(_, answer)| !answer.allowed && !answer.shadow) {
-                let wait = answer.retry_after.map(|wait| Duration::from_micros(us(wait)));
+                let wait = answer.retry_after.map(|wait| Duration::from_micros(to_us(wait)));
                 self.denied_keys().insert(limit.fingerprint.table, sent, wait);
             }
         }

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, HashSet};
 
 use quorate_core::{
-    Answer, Check, CheckKind, Cost, Decision, DenialReason, Fingerprint, Limit, LimitAnswer, Micros, PolicyId, Receipt,
-    ShardCommand, ShardId, caps,
+    Answer, Check, CheckKind, Cost, Decision, Fingerprint, Limit, LimitAnswer, Micros, PolicyId, Receipt, ShardCommand,
+    ShardId,
 };
 use quorate_proto::convert::keys::{check_units, policy_named};
-use quorate_proto::convert::receipt_to_wire;
+use quorate_proto::convert::limits::{self, PartAnswer, from_us};
 use quorate_proto::v1;
 use quorate_proto::v1::batched_call::Method;
 use quorate_proto::v1::handle_contents::Kind;
@@ -15,12 +15,9 @@ use tonic::Status;
 
 use super::corrections::Correction;
 use super::records::{Identity, Stored};
-use super::{Reply, from_us, invalid, mismatch, respond, to_us};
+use super::{Reply, invalid, mismatch, respond};
+use crate::dispatch::unary::{to_spec, to_wire};
 use crate::testing::nodes::state::{ClusterState, RING, TABLE};
-use crate::types::decision::may_have_spent_credits;
-use crate::{CheckSpec, limit};
-
-const DEFAULT_RESERVATION_TTL_US: u64 = 60_000_000;
 
 /// A check or a reservation that has been decided.
 #[derive(Clone)]
@@ -86,9 +83,7 @@ impl ClusterState {
         for limit in &call.limits {
             has_permits |= self.is_concurrency(self.find(&limit.policy, &limit.key)?.0);
         }
-        if call.require_permit && !has_permits {
-            return Err(invalid("no policy of the check is a concurrency limit, so it has no permits"));
-        }
+        limits::check_permits(&call, has_permits)?;
         let (index, replayed) = self.charge_once(identity, &call, CheckKind::Check)?;
         let decision = self.merge(&self.records.charges[index]);
         let is_granted = decision.allowed && !call.peek;
@@ -121,10 +116,7 @@ impl ClusterState {
         id: Option<v1::RequestId>,
     ) -> Result<(Option<Identity>, Micros), Status> {
         call.limits = self.normalize(&call.limits)?;
-        let ttl = from_us(*call.ttl_us.get_or_insert(DEFAULT_RESERVATION_TTL_US));
-        if !(Micros(1)..=caps::RESERVATION).contains(&ttl) {
-            return Err(invalid(format!("the reservation's ttl is {ttl}; it must be from 1 microsecond to one hour")));
-        }
+        let ttl = limits::reservation_ttl(call)?;
         let content = Method::Reserve(v1::ReserveRequest { max_delay_us: None, ..call.clone() });
         Ok((self.identify(&call.idempotency_key, id, &call.limits[0].key, content)?, ttl))
     }
@@ -136,7 +128,7 @@ impl ClusterState {
             v1::LimitsCheckRequest { limits: call.limits, max_delay_us: call.max_delay_us, ..Default::default() };
         let (index, replayed) = self.charge_once(identity, &check, CheckKind::Reserve(ttl))?;
         let decision = self.merge(&self.records.charges[index]);
-        let handle = decision.allowed.then(|| self.issue(Kind::Reservation, index, listed));
+        let handle = decision.allowed.then(|| self.issue(Kind::Reservation, index, limits::listed(&listed, &decision)));
         Ok(respond(&v1::ReserveResponse { decision: Some(decision), handle, ended: self.ended(index) }, replayed))
     }
 
@@ -148,17 +140,7 @@ impl ClusterState {
         self.once(identity, |state| {
             let command = ShardCommand::Adjust { policy, key, units: call.units, window: call.options().window };
             let (receipt, decision) = state.decide(shard, command, &[(key, &call.key)])?;
-            let after = decision.limits.first();
-            let response = v1::LimitsAdjustResponse {
-                limit: after.map_or(u64::MAX, |after| after.limit),
-                remaining: after.map_or(u64::MAX, |after| after.remaining),
-                reset_after_us: after.map_or(0, |after| to_us(after.reset_after)),
-                used: Some(after.map_or(0, LimitAnswer::used)),
-                credits: after.and_then(LimitAnswer::credits),
-                given_back: decision.given_back(),
-                receipt: Some(receipt_to_wire(&receipt)),
-            };
-            Ok(respond(&response, false))
+            Ok(respond(&limits::adjusted(&decision, &receipt), false))
         })
     }
 
@@ -166,20 +148,14 @@ impl ClusterState {
         let (policy, key) = self.find(&call.policy, &call.key)?;
         let command = ShardCommand::block(policy, key, from_us(call.duration_us));
         let (_, decision) = self.decide(self.led_shard(&call.key)?, command, &[])?;
-        let rest = decision.limits.first().and_then(|limit| limit.retry_after);
-        Ok(respond(&v1::BlockResponse { blocked_for_us: rest.map_or(0, to_us) }, false))
+        Ok(respond(&limits::blocked(&decision), false))
     }
 
     /// Validates `limits` and merges duplicates. Fails if one of their shards has no leader.
     fn normalize(&self, limits: &[v1::CallerLimit]) -> Result<Vec<v1::CallerLimit>, Status> {
-        let mut spec: CheckSpec<'_> = limits
-            .iter()
-            .map(|it| limit(&it.policy, it.key.as_str()).cost(it.cost.unwrap_or(1)).with_options(it.options()))
-            .collect();
-        spec.validate().map_err(invalid)?;
-        limits.iter().try_for_each(|limit| self.led_shard(&limit.key).map(drop))?;
-        let merged = spec.limits.iter();
-        Ok(merged.map(|it| v1::CallerLimit::new(it.policy.into(), it.key.clone(), Some(it.cost), it.options)).collect())
+        let merged = to_wire(to_spec(limits, None)).map_err(invalid)?.limits;
+        merged.iter().try_for_each(|limit| self.led_shard(&limit.key).map(drop))?;
+        Ok(merged)
     }
 
     fn find(&self, policy: &str, key: &str) -> Result<(PolicyId, Fingerprint), Status> {
@@ -259,40 +235,16 @@ impl ClusterState {
 
     /// Returns the decision on the whole call. A grant whose permit no longer counts is repeated as a denial.
     fn merge(&self, charged: &Charged) -> v1::CheckResponse {
-        let decided = charged.decided();
-        let is_granted = charged.is_granted();
-        let allowed = is_granted && !decided.iter().any(|limit| self.has_lost_permit(limit));
-        let mut limits = Vec::new();
-        for limit in &decided {
-            let mut wire = limit.to_wire();
-            if !is_granted && std::mem::take(&mut wire.charged) {
-                wire.credits =
-                    wire.credits.filter(|balance| !may_have_spent_credits(wire.cost, wire.remaining, *balance));
-                wire.remaining = wire.remaining.saturating_add(wire.cost).min(wire.limit);
-                wire.used = wire.used.map(|used| used.saturating_sub(wire.cost));
-            } else if self.has_lost_permit(limit) {
-                (wire.allowed, wire.charged, wire.remaining) = (false, false, 0);
-                wire.reason = DenialReason::Limit.name().to_owned();
-            }
-            if !allowed {
-                wire.delay_us = None;
-            }
-            limits.push(wire);
-        }
-        // A denial without `retry_after` is permanent, so it counts as the longest wait.
-        let wait = |part: &&Part| (part.decision.retry_after.is_none(), part.decision.retry_after);
-        let denial = charged.parts.iter().filter(|part| !part.decision.allowed).max_by_key(wait);
-        let Part { decision, receipt, .. } = denial.unwrap_or(&charged.parts[0]);
-        v1::CheckResponse {
-            allowed,
-            shadow_denied: charged.parts.len() == 1 && decision.shadow_denied,
-            degraded: charged.parts.iter().any(|part| part.decision.degraded),
-            retry_after_us: decision.retry_after.map(to_us),
-            delay_us: limits.iter().filter(|limit| !limit.shadow).filter_map(|limit| limit.delay_us).max(),
-            limits,
-            policy_version: decision.version.0,
-            receipt: Some(receipt_to_wire(receipt)),
-        }
+        let lost = Vec::from_iter(charged.decided().into_iter().filter(|limit| self.has_lost_permit(limit)));
+        let answers = charged.parts.iter().map(|Part { orders, receipt, decision }| PartAnswer {
+            asked: orders.iter().map(|order| (*order, &charged.limits[*order])).collect(),
+            decision,
+            receipt: *receipt,
+            is_refunded: !charged.is_granted(),
+            kept: Vec::new(),
+            lost_permits: lost.iter().filter(|it| it.receipt == *receipt).map(|it| it.answer.ordinal.into()).collect(),
+        });
+        limits::merge(&Vec::from_iter(answers))
     }
 
     fn has_lost_permit(&self, &Decided { key, answer, receipt, .. }: &Decided<'_>) -> bool {
@@ -300,29 +252,5 @@ impl ClusterState {
             self.fake_shard(key.ring)?.shard.permit_counts(self.clock.stamp(), receipt.position(), answer.policy, key)
         };
         answer.charged && !answer.shadow && self.is_concurrency(answer.policy) && counts() != Some(true)
-    }
-}
-
-impl Decided<'_> {
-    fn to_wire(&self) -> v1::LimitAnswer {
-        let answer = self.answer;
-        v1::LimitAnswer {
-            policy: self.request.policy.clone(),
-            key: self.request.key.clone(),
-            allowed: answer.allowed,
-            charged: answer.charged,
-            shadow: answer.shadow,
-            limit: answer.limit,
-            remaining: answer.remaining,
-            reset_after_us: to_us(answer.reset_after),
-            used: Some(answer.used()),
-            credits: answer.credits(),
-            reason: answer.reason().map_or("", DenialReason::name).to_owned(),
-            retry_after_us: answer.retry_after.map(to_us),
-            delay_us: answer.delay.map(to_us),
-            permit: None,
-            cost: self.request.cost(),
-            receipt: Some(receipt_to_wire(&self.receipt)),
-        }
     }
 }

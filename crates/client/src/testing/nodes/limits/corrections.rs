@@ -1,11 +1,7 @@
 //! Issues handles, and serves the calls that correct a grant: refunds, settlements, renewals and releases.
 
-use std::cmp::Reverse;
-
-use quorate_core::{
-    Amounts, Answer, Charge, Check, CheckKind, Cost, Limit, LimitOptions, ListedLimit, Micros, ShardCommand, Stamp,
-    reasons,
-};
+use quorate_core::{Answer, Charge, CheckKind, Cost, ListedLimit, Micros, ShardCommand, Stamp, reasons};
+use quorate_proto::convert::limits::{self, REFUND_HANDLE_TTL};
 use quorate_proto::v1::batched_call::Method;
 use quorate_proto::v1::ended::Cause;
 use quorate_proto::v1::handle_contents::Kind;
@@ -13,12 +9,8 @@ use quorate_proto::{trailers, v1};
 use tonic::Status;
 
 use super::charges::{Charged, Decided};
-use super::{Reply, invalid, refused, respond, to_us};
+use super::{Reply, refused, respond};
 use crate::testing::nodes::state::ClusterState;
-
-const REFUND_HANDLE_TTL: Micros = Micros(600_000_000);
-/// The time for which a handle outlasts its permits.
-const PERMIT_HANDLE_GRACE: Micros = Micros(24 * 3_600_000_000);
 
 /// The meaning of a handle's text.
 #[derive(Clone)]
@@ -29,7 +21,7 @@ pub(super) struct Handle {
     issued: Stamp,
     lifetime: Micros,
     /// The limits of a reservation, as its caller listed them.
-    listed: Vec<v1::CallerLimit>,
+    listed: Vec<ListedLimit>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -41,11 +33,10 @@ pub(super) enum Correction {
 
 impl ClusterState {
     /// Returns a handle for the grant at `index`. Every repeat gets the same one.
-    pub(super) fn issue(&mut self, kind: Kind, index: usize, listed: Vec<v1::CallerLimit>) -> v1::Handle {
+    pub(super) fn issue(&mut self, kind: Kind, index: usize, listed: Vec<ListedLimit>) -> v1::Handle {
         let charged = &self.records.charges[index];
         let lifetime = if kind == Kind::Permit {
-            let ttl = self.permits(charged).iter().map(|permit| permit.answer.reset_after.0).max();
-            Micros(ttl.unwrap_or_default() + PERMIT_HANDLE_GRACE.0)
+            limits::permit_lifetime(self.permits(charged).iter().map(|permit| permit.answer))
         } else {
             charged.ttl.unwrap_or(REFUND_HANDLE_TTL)
         };
@@ -114,24 +105,8 @@ impl ClusterState {
     }
 
     pub(super) fn settle(&mut self, call: &v1::SettleRequest) -> Reply {
-        let (handle, charged) = self.open(&call.handle, &[Kind::Reservation])?;
-        let amounts = match &call.actual[..] {
-            [] if !call.named.is_empty() => Amounts::named(call.named.iter().map(|it| (&it.policy, it.units))),
-            [units] => Amounts::same(*units),
-            units => Amounts::list(units),
-        };
-        let decided = charged.decided();
-        let describe = |wire: &v1::CallerLimit| {
-            let mut limit = ListedLimit::default();
-            limit.policy = Some(wire.policy.clone());
-            limit.cost = Some(wire.cost.unwrap_or(1));
-            limit.is_fixed = wire.fixed;
-            limit.decided =
-                decided.iter().position(|it| it.request.policy == wire.policy && it.request.key == wire.key);
-            limit
-        };
-        let listed: Vec<ListedLimit> = handle.listed.iter().map(describe).collect();
-        let amounts = amounts.per_decided_limit(&listed).map_err(invalid)?;
+        let (handle, _) = self.open(&call.handle, &[Kind::Reservation])?;
+        let amounts = limits::settled_amounts(call, &handle.listed)?;
         let identity = self.identify(&call.idempotency_key, None, "", Method::Settle(call.clone()))?;
         self.once(identity, |state| state.spend(handle.index, Correction::Settle(amounts)))
     }
@@ -208,22 +183,10 @@ impl ClusterState {
     /// Returns the current state of the limit that has the least remaining and is not fixed.
     fn tightest(&self, charged: &Charged) -> Option<v1::Allowance> {
         let allowance = |Decided { request, key, answer, .. }: Decided<'_>| {
-            let limits = [Limit { policy: answer.policy, key, cost: Cost::ZERO }].into();
-            let options = [LimitOptions { limit: request.limit, ..LimitOptions::default() }];
-            let peek =
-                ShardCommand::from_check(Check { limits, peek: true, max_delay: None }, CheckKind::Check, &options);
-            let answer = self.fake_shard(key.ring)?.shard.peek(self.clock.stamp(), peek.as_check()?);
-            let Answer::Decision(decision) = answer else { return None };
-            decision.limits.first().map(|now| v1::Allowance {
-                shadow: now.shadow,
-                limit: now.limit,
-                remaining: now.remaining,
-                used: now.used(),
-                reset_after_us: to_us(now.reset_after),
-            })
+            limits::allowance(&self.fake_shard(key.ring)?.shard, self.clock.stamp(), answer.policy, key, request.limit)
         };
         let held = charged.decided().into_iter().filter(|limit| limit.answer.charged && !limit.request.fixed);
-        held.filter_map(allowance).min_by_key(|it| (it.shadow, it.remaining, Reverse(it.reset_after_us)))
+        limits::tightest(held.filter_map(allowance))
     }
 }
 

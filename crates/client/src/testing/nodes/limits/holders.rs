@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use quorate_core::{Micros, Stamp, reasons};
-use quorate_proto::v1::ended::Cause;
+use quorate_proto::convert::limits::{self, StoredAnswer};
 use quorate_proto::v1::give_up_request::Call;
 use quorate_proto::{trailers, v1};
 use tonic::Status;
@@ -37,7 +37,7 @@ impl ClusterState {
 
     /// Makes a repeat hold the stored answer at `index`. Fails if it must move on.
     pub(super) fn hold(&mut self, identity: &Identity, index: usize) -> Result<(), Status> {
-        let is_refunded_in_full = self.ended(index).is_some_and(|ended| ended.cause() == Cause::Refunded);
+        let ended = self.ended(index);
         let (now, charged) = (self.clock.stamp(), &mut self.records.charges[index]);
         let is_abandoned = charged.holders.as_ref().is_some_and(HashSet::is_empty);
         match (&mut charged.holders, identity.attempt) {
@@ -45,18 +45,20 @@ impl ClusterState {
             (Some(holders), Some(attempt)) => drop(holders.insert(attempt.number)),
             (holders, _) => *holders = None,
         }
-        let Some(attempt) = identity.attempt.filter(|attempt| attempt.moves_on) else { return Ok(()) };
-        let has_lapsed =
-            charged.parts.iter().filter(|part| !part.decision.allowed).all(|part| {
-                part.decision.retry_after.is_some_and(|wait| part.receipt.stamp.saturating_add(wait) <= now)
-            });
-        let moves_on = if charged.is_granted() {
-            is_refunded_in_full && (is_abandoned || attempt.after_refund)
+        let stored = if charged.is_granted() {
+            StoredAnswer::Grant { ended: ended.as_ref(), is_abandoned }
         } else {
-            charged.parts.iter().map(|part| part.orders.len()).sum::<usize>() == charged.limits.len()
-                && (attempt.after_denial || (attempt.after_lapsed_denial && has_lapsed))
+            let mut denied = charged.parts.iter().filter(|part| !part.decision.allowed);
+            StoredAnswer::Denial {
+                is_finished: charged.parts.iter().map(|part| part.orders.len()).sum::<usize>() == charged.limits.len(),
+                has_lapsed: denied.all(|part| limits::has_lapsed(&part.decision, &part.receipt, now)),
+            }
         };
-        if moves_on { Err(self.supersede(identity)) } else { Ok(()) }
+        if limits::moves_on(identity.attempt.unwrap_or_default(), stored) {
+            Err(self.supersede(identity))
+        } else {
+            Ok(())
+        }
     }
 
     fn supersede(&mut self, identity: &Identity) -> Status {

@@ -11,7 +11,7 @@ mod records;
 mod tests;
 
 use prost::Message;
-use quorate_core::{Answer, CommandResult, Micros, Refusal, ShardCommand, ShardId};
+use quorate_core::{Answer, CommandResult, Refusal, ShardCommand, ShardId};
 use quorate_proto::convert::keys::refused;
 use quorate_proto::trailers;
 use quorate_proto::v1;
@@ -67,12 +67,4 @@ fn invalid(problem: impl std::fmt::Display) -> Status {
 
 pub(super) fn mismatch() -> Status {
     Status::internal("the shard's answer does not match the command")
-}
-
-fn to_us(span: Micros) -> u64 {
-    span.0.max(0).unsigned_abs()
-}
-
-fn from_us(us: u64) -> Micros {
-    Micros(us.min(quorate_core::caps::LONGEST_US.unsigned_abs()) as i64)
 }

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 
 use quorate_core::key::route;
 use quorate_core::{Answer, CommandResult, Fingerprint, Refusal, ShardCommand, Stamp, caps, reasons};
+use quorate_proto::convert::limits::{from_us, to_us};
 use quorate_proto::v1::batched_call::Method;
 use quorate_proto::{convert, trailers, v1};
 use tonic::Status;
@@ -12,7 +13,7 @@ use tonic::Status;
 use super::charges::{Charged, Part};
 use super::corrections::Handle;
 use super::holders::Attempts;
-use super::{Reply, from_us, invalid, refused, to_us};
+use super::{Reply, invalid, refused};
 use crate::testing::fake_shard::Commands;
 use crate::testing::nodes::state::{ClusterState, RING, TABLE};
 
