@@ -222,7 +222,9 @@ impl RateLimitLayer {
     ///
     /// A repeat is allowed without a charge, so a visitor who chooses the ID could be served for free. The handler must
     /// look at [`replayed`](crate::Decision::replayed), and return the result that it has stored for the ID if there is one.
-    /// An ID that comes again with other costs gets status 422, and a long one is hashed. Keep concurrency limits in another layer.
+    /// Put the method and the path in the ID, or the same key at a second route is a repeat too. An ID that comes again with
+    /// other costs gets status 422. A long one is hashed, and so is one that looks like an ID that the layer derives. Keep
+    /// concurrency limits in another layer.
     ///
     /// ```
     /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
@@ -233,7 +235,7 @@ impl RateLimitLayer {
     /// ```
     #[must_use]
     pub fn request_id<I: Into<RequestId>>(self, id: impl Fn(&Parts) -> Option<I> + Send + Sync + 'static) -> Self {
-        self.with(|rules| rules.request_id = Some(Arc::new(move |request| id(request)?.into().bounded())))
+        self.with(|rules| rules.request_id = Some(Arc::new(move |request| id(request)?.into().escaped())))
     }
 
     /// Sets the cost of a request in units: a constant, or a closure that takes the request. The default is 1. It

@@ -170,12 +170,15 @@ impl RequestId {
         }
     }
 
-    /// Returns an ID that the cluster accepts whatever length a visitor has chosen, or `None` if it is empty.
+    /// Returns the ID to send for text that a visitor has chosen, or `None` if that is empty. Different texts get different
+    /// IDs, and none is a successor: text that is too long, or looks like a derived ID, is replaced by its hash.
     #[cfg(feature = "tower")]
-    pub(crate) fn bounded(self) -> Option<Self> {
+    pub(crate) fn escaped(self) -> Option<Self> {
+        let hash = self.text.strip_prefix("after:").or(self.text.strip_prefix("sha256:")).unwrap_or_default();
+        let is_derived = hash.len() == 64 && hash.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
         match self.text.len() {
             0 => None,
-            1..=quorate_proto::IDEMPOTENCY_KEY_BYTES => Some(self),
+            1..=quorate_proto::IDEMPOTENCY_KEY_BYTES if !is_derived => Some(self),
             _ => Some(RequestId { text: self.hashed("sha256"), ..self }),
         }
     }
@@ -267,5 +270,42 @@ mod tests {
         let mut id = RequestId::new("abc");
         id.advance();
         assert_eq!(&*id.text, "after:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
+    }
+
+    #[cfg(feature = "tower")]
+    fn sent(supplied: &str) -> RequestId {
+        RequestId::new(supplied).escaped().unwrap()
+    }
+
+    #[cfg(feature = "tower")]
+    #[test]
+    fn supplied_ids_are_sent_as_in_the_other_languages() {
+        let vectors = include_str!("../../../../tests/vectors/request-ids.json");
+        let vectors: serde_json::Value = serde_json::from_str(vectors).unwrap();
+        for case in vectors["well_formed"].as_array().unwrap() {
+            assert_eq!(case["sent"], *sent(case["supplied"].as_str().unwrap()).text);
+        }
+    }
+
+    #[cfg(feature = "tower")]
+    proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config::with_cases(32))]
+
+        /// The customer also supplies every ID that the middleware has derived from its earlier ones.
+        #[test]
+        fn different_supplied_ids_never_meet(
+            mut supplied in proptest::collection::vec("(after:|sha256:)?([0-9a-f]{63,65}|.{1,300})", 1..4),
+        ) {
+            let mut owners = std::collections::HashMap::new();
+            for at in 0..200 {
+                let mut id = sent(&supplied[at]);
+                for _ in 0..64 {
+                    let owner = owners.entry(Arc::clone(&id.text)).or_insert_with(|| supplied[at].clone());
+                    proptest::prop_assert_eq!(&*owner, &supplied[at], "both reach {}", id.text);
+                    supplied.push(id.text.to_string());
+                    id.advance();
+                }
+            }
+        }
     }
 }
