@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::{
-    CommandList, Epoch, Fingerprint, Micros, NodeId, PolicyDefs, PolicyId, PolicySet, RingSecret, ShardId, TableSecret,
+    CommandList, Epoch, Fingerprint, Micros, NodeId, PolicyId, PolicySet, RingSecret, ShardId, TableSecret,
 };
+use quorate_proto::convert::limits::with_recorded_keys;
 use quorate_proto::convert::{UnpackError, unpack_commands, unpack_head};
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
@@ -369,18 +370,6 @@ impl Ingress {
         };
         v1::Error { epoch, ..error }
     }
-}
-
-/// Adds to `commands` the text of the keys whose policies record usage.
-fn with_recorded_keys(commands: Commands, texts: &BTreeMap<u64, &[u8]>, policies: &PolicyDefs) -> Commands {
-    if !policies.records_usage() {
-        return commands;
-    }
-
-    let text = |policy, key: Fingerprint| {
-        policies.get(policy).filter(|policy| policy.record_usage).and_then(|_| texts.get(&key.table).copied())
-    };
-    commands.into_iter().map(|(place, command)| (place, command.named(text))).collect()
 }
 
 pub(super) fn error(code: ErrorCode, message: impl Into<String>) -> v1::Error {

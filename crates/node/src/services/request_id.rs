@@ -11,6 +11,7 @@ use quorate_core::{
     Answer, CommandResult, IdempotencyKey, PolicyDefs, Receipt, RecordOptions, Shard, ShardCommand, TableSecret,
 };
 use quorate_proto::convert::Malformed;
+use quorate_proto::convert::limits::content_of;
 use quorate_proto::v1::{self, ErrorCode};
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 
@@ -89,28 +90,6 @@ pub(super) fn refuse_repeats(shard: &Shard, commands: &Commands) -> Option<Vec<C
         Some(CommandResult { place: *place, receipt, answer: Answer::Refused(shard.refusal_of_repeat(command)?) })
     };
     commands.iter().map(refuse).collect()
-}
-
-/// Returns the call of `Requests` that equals a check. No split can divide its keys, so its record needs no layout.
-fn content_of(
-    command: &ShardCommand,
-    texts: &BTreeMap<u64, &[u8]>,
-    policies: &PolicyDefs,
-) -> Option<v1::LimitsCheckRequest> {
-    let command = command.unwrapped().as_check()?;
-    let check = command.check();
-    if check.peek || check.limits.iter().any(|limit| limit.key.ring != check.limits[0].key.ring) {
-        return None;
-    }
-    let mut limits = Vec::with_capacity(check.limits.len());
-    for (at, limit) in check.limits.iter().enumerate() {
-        // The shard refuses a policy that it lacks, whatever the digest.
-        let policy = policies.get(limit.policy).map(|policy| policy.name.clone()).unwrap_or_default();
-        let key = std::str::from_utf8(texts.get(&limit.key.table)?).ok()?;
-        limits.push(v1::CallerLimit::new(policy, key.to_owned(), Some(limit.cost.get()), command.options(at)));
-    }
-    let max_delay_us = check.max_delay.map(|delay| delay.0.unsigned_abs());
-    Some(v1::LimitsCheckRequest { limits, max_delay_us, ..Default::default() })
 }
 
 #[cfg(test)]

@@ -27,6 +27,9 @@ pub(super) const NODES: u64 = 3;
 /// The sending half of a frame stream's responses.
 pub(super) type Responder = mpsc::Sender<Result<v1::FrameAnswer, WireError>>;
 
+/// The text of keys, by their table hashes.
+pub(super) type KeyTexts = BTreeMap<u64, Vec<u8>>;
+
 pub(super) struct ClusterState {
     pub(super) shards: BTreeMap<u32, FakeShard>,
     pub(super) ring: Ring,
@@ -204,21 +207,23 @@ impl ClusterState {
         }
     }
 
+    /// Returns the commands of `frame`, and the text of their keys.
+    pub(super) fn decode(&self, frame: &v1::Frame) -> Result<(Commands, KeyTexts), String> {
+        let mut texts = KeyTexts::new();
+        let hash = |policy, text: &[u8]| {
+            let key = Fingerprint::new(&RING, &TABLE, policy, text);
+            texts.insert(key.table, text.to_vec());
+            Ok::<_, String>(key)
+        };
+        let commands = convert::unpack_commands(frame, hash).map_err(|problem| format!("{problem:?}"))?;
+        Ok((convert::limits::with_recorded_keys(commands, &texts, &self.policies), texts))
+    }
+
     /// Decodes a frame and records any protocol violations in it. Fails if the frame is malformed or its shard does not
     /// exist.
     pub(super) fn unpack(&mut self, frame: &v1::Frame) -> Result<(Option<FrameId>, Commands), String> {
         let head = convert::unpack_head(frame).map_err(|problem| problem.to_string())?;
-        let mut recorded = HashMap::new();
-        let hash = |policy, text: &[u8]| {
-            let key = Fingerprint::new(&RING, &TABLE, policy, text);
-            if self.policies.get(policy).is_some_and(|policy| policy.record_usage) {
-                recorded.insert(key.table, text.to_vec());
-            }
-            Ok::<_, String>(key)
-        };
-        let commands = convert::unpack_commands(frame, hash).map_err(|problem| format!("{problem:?}"))?;
-        let text = |_, key: Fingerprint| recorded.get(&key.table).map(Vec::as_slice);
-        let commands: Commands = commands.into_iter().map(|(place, command)| (place, command.named(text))).collect();
+        let (commands, _) = self.decode(frame)?;
         let Some(fake_shard) = self.shards.get_mut(&frame.shard) else {
             return Err(format!("there is no shard {}", frame.shard));
         };

@@ -1,7 +1,7 @@
 //! The call that blocks a key.
 
-use quorate_proto::convert::limits::{blocked, from_us};
-use quorate_proto::convert::{CommandKind, FramePacker};
+use quorate_proto::convert::CommandKind;
+use quorate_proto::convert::limits::{blocked, pack_block};
 use quorate_proto::v1;
 use tonic::Status;
 
@@ -27,8 +27,7 @@ impl ServiceCall {
         if is_long {
             self.confirm_caller().await?;
         }
-        let mut packer = FramePacker::default();
-        packer.block(0, policy_named(&self.state, &name)?.id, key.as_bytes(), from_us(duration_us));
+        let packer = pack_block(policy_named(&self.state, &name)?.id, &key, duration_us);
         let result = self.send(self.hash_of(&key), Outgoing::new(self.frame(packer), RetrySafety::Idempotent)).await;
         if is_long || self.access.is_operator() || (is_admin_call && !self.access.is_authenticated()) {
             self.audit(&result, Action::KeyBlock, &name, &key, &block_detail(duration_us));

@@ -4,7 +4,6 @@ use std::mem::take;
 use std::sync::Arc;
 
 use quorate_core::Micros;
-use quorate_proto::convert::FramePacker;
 use quorate_proto::convert::keys::check_units;
 use quorate_proto::convert::limits::{self, from_us};
 use quorate_proto::v1;
@@ -157,9 +156,7 @@ impl ServiceCall {
             self.confirm_caller().await?;
         }
         let policy = policy_named(&self.state, name).map_or(NO_POLICY, |policy| policy.id);
-        let mut packer = FramePacker::default();
-        packer.adjust(0, policy, key.as_bytes(), *units);
-        packer.supply([request.options()].into_iter());
+        let packer = limits::pack_adjustment(policy, request);
         let result = self.send(to, wrap(self.frame(packer), safety)).await;
         let result = result.map_err(|status| name_missing_policy(status, missing_policy));
         if *units < 0 {

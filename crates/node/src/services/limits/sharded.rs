@@ -2,10 +2,10 @@
 
 use quorate_client::{CheckSpec, Limit, limit};
 use quorate_core::{
-    AlgorithmDef, Answer, Cost, Decision, Fingerprint, LimitAnswer, Micros, Mode, PolicyDef, PolicyId, ShardId,
-    ShardVersion,
+    AlgorithmDef, Answer, Decision, Fingerprint, LimitAnswer, Micros, Mode, PolicyDef, PolicyId, ShardId, ShardVersion,
 };
-use quorate_proto::convert::{FramePacker, LimitRef, mark_to_wire, receipt_to_wire};
+use quorate_proto::convert::limits::pack_check;
+use quorate_proto::convert::{mark_to_wire, receipt_to_wire};
 use quorate_proto::v1::record_options::Attempt;
 use quorate_proto::v1::{self, keys_call};
 use tonic::{Code, Status};
@@ -246,20 +246,13 @@ impl ServiceCall {
         safety: RetrySafety,
         denials: Denials,
     ) -> Result<Decided, Status> {
-        let limits = part.limits.iter().map(|limit| LimitRef {
-            policy: if check.missing_policy.is_some() { NO_POLICY } else { limit.policy },
-            key: limit.request.key.as_bytes(),
-            cost: Cost::new(limit.cost()).unwrap_or(Cost::MAX),
-        });
-        let limits: Vec<LimitRef<'_>> = limits.collect();
+        let policy = |limit: &RoutedLimit| if check.missing_policy.is_some() { NO_POLICY } else { limit.policy };
+        let limits = Vec::from_iter(part.limits.iter().map(|limit| (policy(limit), &limit.request, limit.cost())));
         let peek = matches!(ask, Ask::Peek | Ask::Precheck);
-        let mut packer = FramePacker::default();
-        match check.kind {
-            ChargeKind::Check { max_delay, .. } => packer.check(0, &limits, peek, max_delay),
-            ChargeKind::Reserve { max_delay, .. } if peek => packer.check(0, &limits, true, max_delay),
-            ChargeKind::Reserve { ttl, max_delay } => packer.reserve_within(0, &limits, ttl, max_delay),
-        }
-        packer.supply(part.limits.iter().map(|limit| limit.request.options()));
+        let mut packer = match check.kind {
+            ChargeKind::Check { max_delay, .. } => pack_check(&limits, None, peek, max_delay),
+            ChargeKind::Reserve { ttl, max_delay } => pack_check(&limits, Some(ttl), peek, max_delay),
+        };
         if ask == Ask::Precheck {
             packer.mark_precheck();
         }

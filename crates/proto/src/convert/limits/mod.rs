@@ -3,6 +3,7 @@
 
 mod calls;
 mod corrections;
+mod frames;
 mod merge;
 mod repeats;
 #[cfg(test)]
@@ -10,5 +11,6 @@ mod tests;
 
 pub use self::calls::*;
 pub use self::corrections::*;
+pub use self::frames::*;
 pub use self::merge::*;
 pub use self::repeats::*;

@@ -2,12 +2,10 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use quorate_core::{
-    Answer, Check, CheckKind, Cost, Decision, Fingerprint, Limit, LimitAnswer, Micros, PolicyId, Receipt, ShardCommand,
-    ShardId,
-};
+use quorate_core::{Answer, Decision, Fingerprint, LimitAnswer, Micros, PolicyId, Receipt, ShardId};
 use quorate_proto::convert::keys::{check_units, policy_named};
 use quorate_proto::convert::limits::{self, PartAnswer, from_us};
+use quorate_proto::convert::{FrameHead, FramePacker};
 use quorate_proto::v1;
 use quorate_proto::v1::batched_call::Method;
 use quorate_proto::v1::handle_contents::Kind;
@@ -20,7 +18,7 @@ use crate::dispatch::unary::{to_spec, to_wire};
 use crate::testing::nodes::state::{ClusterState, RING, TABLE};
 
 /// A check or a reservation that has been decided.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Charged {
     /// The distinct limits of the call.
     pub(super) limits: Vec<v1::CallerLimit>,
@@ -53,10 +51,6 @@ pub(super) struct Decided<'a> {
 }
 
 impl Charged {
-    pub(super) fn new(limits: Vec<v1::CallerLimit>, ttl: Option<Micros>, parts: Vec<Part>) -> Charged {
-        Charged { limits, ttl, parts, corrected: None, released: None, holders: None }
-    }
-
     pub(super) fn is_granted(&self) -> bool {
         self.parts.iter().all(|part| part.decision.allowed)
     }
@@ -81,10 +75,10 @@ impl ClusterState {
         let identity = self.identify_check(&mut call, id)?;
         let mut has_permits = false;
         for limit in &call.limits {
-            has_permits |= self.is_concurrency(self.find(&limit.policy, &limit.key)?.0);
+            has_permits |= self.is_concurrency(policy_named(&self.policies, &limit.policy)?.id);
         }
         limits::check_permits(&call, has_permits)?;
-        let (index, replayed) = self.charge_once(identity, &call, CheckKind::Check)?;
+        let (index, replayed) = self.charge_once(identity, &call, None)?;
         let decision = self.merge(&self.records.charges[index]);
         let is_granted = decision.allowed && !call.peek;
         let response = v1::LimitsCheckResponse {
@@ -126,7 +120,7 @@ impl ClusterState {
         let (identity, ttl) = self.identify_reservation(&mut call, id)?;
         let check =
             v1::LimitsCheckRequest { limits: call.limits, max_delay_us: call.max_delay_us, ..Default::default() };
-        let (index, replayed) = self.charge_once(identity, &check, CheckKind::Reserve(ttl))?;
+        let (index, replayed) = self.charge_once(identity, &check, Some(ttl))?;
         let decision = self.merge(&self.records.charges[index]);
         let handle = decision.allowed.then(|| self.issue(Kind::Reservation, index, limits::listed(&listed, &decision)));
         Ok(respond(&v1::ReserveResponse { decision: Some(decision), handle, ended: self.ended(index) }, replayed))
@@ -135,19 +129,18 @@ impl ClusterState {
     pub(super) fn adjust(&mut self, call: v1::LimitsAdjustRequest, id: Option<v1::RequestId>) -> Reply {
         check_units(call.units)?;
         let shard = self.led_shard(&call.key)?;
-        let (policy, key) = self.find(&call.policy, &call.key)?;
+        let policy = policy_named(&self.policies, &call.policy)?.id;
         let identity = self.identify(&call.idempotency_key, id, &call.key, Method::Adjust(call.clone()))?;
         self.once(identity, |state| {
-            let command = ShardCommand::Adjust { policy, key, units: call.units, window: call.options().window };
-            let (receipt, decision) = state.decide(shard, command, &[(key, &call.key)])?;
+            let (receipt, decision) = state.decide(shard, limits::pack_adjustment(policy, &call))?;
             Ok(respond(&limits::adjusted(&decision, &receipt), false))
         })
     }
 
     pub(super) fn block(&mut self, call: &v1::BlockRequest) -> Reply {
-        let (policy, key) = self.find(&call.policy, &call.key)?;
-        let command = ShardCommand::block(policy, key, from_us(call.duration_us));
-        let (_, decision) = self.decide(self.led_shard(&call.key)?, command, &[])?;
+        let policy = policy_named(&self.policies, &call.policy)?.id;
+        let (_, decision) =
+            self.decide(self.led_shard(&call.key)?, limits::pack_block(policy, &call.key, call.duration_us))?;
         Ok(respond(&limits::blocked(&decision), false))
     }
 
@@ -158,21 +151,16 @@ impl ClusterState {
         Ok(merged)
     }
 
-    fn find(&self, policy: &str, key: &str) -> Result<(PolicyId, Fingerprint), Status> {
-        let policy = policy_named(&self.policies, policy)?.id;
-        Ok((policy, Fingerprint::new(&RING, &TABLE, policy, key.as_bytes())))
-    }
-
     pub(super) fn is_concurrency(&self, policy: PolicyId) -> bool {
         self.policies.get(policy).is_some_and(|policy| policy.algorithm.is_concurrency())
     }
 
-    /// Returns the index of the call's charge, and whether an earlier call has made it.
+    /// Returns the index of the call's charge, and whether an earlier call has made it. A reservation has a `ttl`.
     pub(super) fn charge_once(
         &mut self,
         identity: Option<Identity>,
         call: &v1::LimitsCheckRequest,
-        kind: CheckKind,
+        ttl: Option<Micros>,
     ) -> Result<(usize, bool), Status> {
         if let Some(identity) = &identity {
             let stored = self.recall(Some(identity))?;
@@ -181,54 +169,32 @@ impl ClusterState {
                 return self.hold(identity, index).map(|()| (index, true));
             }
         }
-        let mut by_shard: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
+        let charged = self.charge(call, ttl)?;
+        Ok((self.records.add(identity, charged), false))
+    }
+
+    /// Decides `call` on each of its shards, and rolls it back unless all grant it.
+    pub(super) fn charge(&mut self, call: &v1::LimitsCheckRequest, ttl: Option<Micros>) -> Result<Charged, Status> {
+        let mut by_shard: BTreeMap<ShardId, (Vec<usize>, Vec<_>)> = BTreeMap::new();
         for (order, limit) in call.limits.iter().enumerate() {
-            self.find(&limit.policy, &limit.key)?;
-            by_shard.entry(self.led_shard(&limit.key)?).or_default().push(order);
+            let asked = (policy_named(&self.policies, &limit.policy)?.id, limit, limit.cost());
+            by_shard.entry(self.led_shard(&limit.key)?).or_default().extend([(order, asked)]);
         }
-        let mut charged = Charged::new(call.limits.clone(), kind.ttl(), Vec::new());
-        let outcome = by_shard.into_iter().try_for_each(|(shard, orders)| {
-            self.charge_part(call, kind, shard, orders).map(|part| charged.parts.push(part))
+        let mut charged = Charged { limits: call.limits.clone(), ttl, ..Charged::default() };
+        let outcome = by_shard.into_iter().try_for_each(|(shard, (orders, asked))| {
+            let packer = limits::pack_check(&asked, ttl, call.peek, call.max_delay_us.map(from_us));
+            self.decide(shard, packer).map(|(receipt, decision)| charged.parts.push(Part { orders, receipt, decision }))
         });
         if outcome.is_err() || !charged.is_granted() {
             self.correct(&charged, &Correction::Refund)?;
         }
-        outcome.map(|()| (self.records.add(identity, charged), false))
+        outcome.map(|()| charged)
     }
 
-    fn charge_part(
-        &mut self,
-        call: &v1::LimitsCheckRequest,
-        kind: CheckKind,
-        shard: ShardId,
-        orders: Vec<usize>,
-    ) -> Result<Part, Status> {
-        let mut check =
-            Check { limits: Default::default(), peek: call.peek, max_delay: call.max_delay_us.map(from_us) };
-        let mut options = Vec::new();
-        let mut texts = Vec::new();
-        for limit in orders.iter().map(|order| &call.limits[*order]) {
-            let (policy, key) = self.find(&limit.policy, &limit.key)?;
-            check.limits.push(Limit { policy, key, cost: Cost::new(limit.cost()).unwrap_or(Cost::MAX) });
-            options.push(limit.options());
-            texts.push((key, &limit.key));
-        }
-        let (receipt, decision) = self.decide(shard, ShardCommand::from_check(check, kind, &options), &texts)?;
-        Ok(Part { orders, receipt, decision })
-    }
-
-    /// Executes a command that is answered with a decision. Policies that record usage need the `texts` of its keys.
-    fn decide(
-        &mut self,
-        shard: ShardId,
-        command: ShardCommand,
-        texts: &[(Fingerprint, &String)],
-    ) -> Result<(Receipt, Decision), Status> {
-        let command = command.named(|policy, key| {
-            let (_, text) = texts.iter().find(|(other, _)| *other == key)?;
-            self.policies.get(policy)?.record_usage.then_some(text.as_bytes())
-        });
-        let result = self.run(shard, command)?;
+    /// Executes the one command in `packer`, which is answered with a decision.
+    fn decide(&mut self, shard: ShardId, packer: FramePacker) -> Result<(Receipt, Decision), Status> {
+        let (mut commands, _) = self.decode(&packer.pack(&FrameHead::default())).map_err(invalid)?;
+        let result = self.run(shard, commands.pop().ok_or_else(mismatch)?.1)?;
         let Answer::Decision(decision) = result.answer else { return Err(mismatch()) };
         Ok((result.receipt, decision))
     }

@@ -1,6 +1,6 @@
 //! Issues handles, and serves the calls that correct a grant: refunds, settlements, renewals and releases.
 
-use quorate_core::{Answer, Charge, CheckKind, Cost, ListedLimit, Micros, ShardCommand, Stamp, reasons};
+use quorate_core::{Answer, Charge, Cost, ListedLimit, Micros, ShardCommand, Stamp, reasons};
 use quorate_proto::convert::limits::{self, REFUND_HANDLE_TTL};
 use quorate_proto::v1::batched_call::Method;
 use quorate_proto::v1::ended::Cause;
@@ -96,7 +96,7 @@ impl ClusterState {
         let identity =
             self.identify_check(&mut call, id.map(|id| v1::RequestId { retry: true, attempt: None, ..id }))?;
         // A check that has not arrived is decided and refunded now, so that a late attempt finds an answer.
-        let (index, was_stored) = self.charge_once(identity, &call, CheckKind::Check)?;
+        let (index, was_stored) = self.charge_once(identity, &call, None)?;
         let reply = self.spend(index, Correction::Refund)?;
         if was_stored {
             return Ok(reply);

@@ -1,13 +1,12 @@
 //! Keeps the answers to request IDs and idempotency keys, whether their first use comes in a call or in a frame.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 
 use quorate_core::key::route;
-use quorate_core::{Answer, CommandResult, Fingerprint, Refusal, ShardCommand, Stamp, caps, reasons};
-use quorate_proto::convert::limits::{from_us, to_us};
+use quorate_core::{Answer, CommandResult, Refusal, ShardCommand, Stamp, caps, reasons};
+use quorate_proto::convert::limits::{content_of, from_us};
 use quorate_proto::v1::batched_call::Method;
-use quorate_proto::{convert, trailers, v1};
+use quorate_proto::{trailers, v1};
 use tonic::Status;
 
 use super::charges::{Charged, Part};
@@ -15,7 +14,7 @@ use super::corrections::Handle;
 use super::holders::Attempts;
 use super::{Reply, invalid, refused};
 use crate::testing::fake_shard::Commands;
-use crate::testing::nodes::state::{ClusterState, RING, TABLE};
+use crate::testing::nodes::state::ClusterState;
 
 /// Everything that the nodes remember of calls. Nothing is evicted, since the cluster lasts for one test.
 #[derive(Default)]
@@ -122,7 +121,7 @@ impl ClusterState {
         commands: &mut Commands,
     ) -> HashMap<u32, Identity> {
         let mut first_uses: HashMap<u32, Identity> = HashMap::new();
-        let texts = if frame.requests.is_empty() { HashMap::new() } else { key_texts(frame) };
+        let Some(Ok((_, texts))) = (!frame.requests.is_empty()).then(|| self.decode(frame)) else { return first_uses };
         for v1::FrameRequest { place, request } in &frame.requests {
             let Some((_, command)) = commands.iter_mut().find(|(at, _)| at == place) else { continue };
             let position = (frame.shard, frame.session, frame.sequence, *place);
@@ -132,8 +131,10 @@ impl ClusterState {
                     matches!(self.recall(Some(identity)), Ok(None))
                         && first_uses.values().all(|other| other.name != identity.name)
                 };
-                let identity = self.identify_framed(command, request.clone(), &texts).filter(is_unused);
-                let identity = identity.filter(|identity| self.admit_attempt(identity).is_ok());
+                let identity = content_of(command, &texts, &self.policies).and_then(|call| {
+                    self.identify("", request.clone(), &call.limits.first()?.key.clone(), Method::Check(call)).ok()?
+                });
+                let identity = identity.filter(is_unused).filter(|identity| self.admit_attempt(identity).is_ok());
                 self.records.framed.insert(position, identity.is_none());
                 first_uses.extend(identity.map(|identity| (*place, identity)));
             }
@@ -160,38 +161,9 @@ impl ClusterState {
             {
                 let orders = (0..call.limits.len()).collect();
                 let part = Part { orders, receipt: result.receipt, decision: decision.clone() };
-                let charged = Charged::new(call.limits.clone(), None, vec![part]);
+                let charged = Charged { limits: call.limits.clone(), parts: vec![part], ..Charged::default() };
                 self.records.add(Some(identity), charged);
             }
         }
     }
-
-    /// Returns the identity of the call that equals a check in a frame.
-    fn identify_framed(
-        &self,
-        command: &ShardCommand,
-        request: Option<v1::RequestId>,
-        texts: &HashMap<Fingerprint, String>,
-    ) -> Option<Identity> {
-        let command = command.unwrapped().as_check()?;
-        let check = command.check();
-        let mut call = v1::LimitsCheckRequest { max_delay_us: check.max_delay.map(to_us), ..Default::default() };
-        for (at, limit) in check.limits.iter().enumerate() {
-            let policy = self.policies.get(limit.policy)?.name.clone();
-            let key = texts.get(&limit.key)?.clone();
-            call.limits.push(v1::CallerLimit::new(policy, key, Some(limit.cost.get()), command.options(at)));
-        }
-        self.identify("", request, texts.get(&check.limits.first()?.key)?, Method::Check(call)).ok()?
-    }
-}
-
-fn key_texts(frame: &v1::Frame) -> HashMap<Fingerprint, String> {
-    let mut texts = HashMap::new();
-    let unpacked = convert::unpack_commands(frame, |policy, text: &[u8]| {
-        let key = Fingerprint::new(&RING, &TABLE, policy, text);
-        texts.insert(key, String::from_utf8_lossy(text).into_owned());
-        Ok::<_, Infallible>(key)
-    });
-    debug_assert!(unpacked.is_ok(), "the frame was validated on arrival");
-    texts
 }
