@@ -227,7 +227,7 @@ pub struct Ended {
 impl Ended {
     /// Returns whether a new charge would bill nothing twice. A refund cannot lower a total that is final.
     pub(crate) fn is_refunded_in_full(&self) -> bool {
-        self.cause == EndCause::Refunded && self.charged.iter().all(|units| *units == 0)
+        quorate_proto::convert::limits::is_refunded_in_full(self.cause == EndCause::Refunded, &self.charged)
     }
 }
 
