@@ -25,6 +25,13 @@ impl ControlState {
         self.table_secret().hash(PolicyId(0), key.as_bytes())
     }
 
+    /// Returns the time at which `key` was last erased under `policy`, if that is remembered.
+    pub(crate) fn last_erasure_us(&self, policy: &str, key: &str) -> Option<i64> {
+        let hash = self.erasure_hash(key);
+        let erasures = self.erasures.iter().filter(|it| it.hash == hash && Scope::new(&it.patterns).covers(policy));
+        erasures.map(|erasure| erasure.at_us).max()
+    }
+
     /// Returns the sequence numbers of the audit entries from which `erasure` removes the key, in ascending order.
     pub(crate) fn entries_to_erase(&self, erasure: &ErasedKey) -> Vec<u64> {
         let named = self.audit.iter().filter(|entry| self.hash_of_entry(entry) == Some(erasure.hash));

@@ -12772,6 +12772,87 @@ pub struct CreditsListResponse {
     #[prost(bool, tag = "3")]
     pub has_lots: bool,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreditsRecoveryRequest {
+    /// If set, the answer says when this key was erased under this policy.
+    #[prost(message, optional, tag = "1")]
+    pub key: ::core::option::Option<NamedKey>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreditsRecoveryResponse {
+    /// Oldest first. There are none if the cluster was never restored.
+    #[prost(message, repeated, tag = "1")]
+    pub gaps: ::prost::alloc::vec::Vec<RestoreGap>,
+    /// The cluster's time.
+    #[prost(int64, tag = "2")]
+    pub now_us: i64,
+    /// The names of the policies with `credits` that the caller may use.
+    #[prost(string, repeated, tag = "3")]
+    pub policies: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The key's last erasure. The cluster remembers its latest 1,000 erasures, for 40 days.
+    #[prost(int64, optional, tag = "4")]
+    pub erased_at_us: ::core::option::Option<i64>,
+}
+/// The time whose changes a restore has lost.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreGap {
+    /// The time of the backup.
+    #[prost(int64, tag = "1")]
+    pub backup_us: i64,
+    /// The time at which the restored cluster started.
+    #[prost(int64, tag = "2")]
+    pub restore_us: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreditsExportRequest {
+    /// The name of the policy.
+    #[prost(string, tag = "1")]
+    pub policy: ::prost::alloc::string::String,
+    /// As in `PlanMembersRequest`.
+    #[prost(uint32, tag = "2")]
+    pub page_size: u32,
+    #[prost(string, tag = "3")]
+    pub page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreditsExportResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub books: ::prost::alloc::vec::Vec<KeyBooks>,
+    /// Empty on the last page.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+/// One key's lots, debt and totals, all read at one instant.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeyBooks {
+    /// The key, its balance and its lots.
+    #[prost(message, optional, tag = "1")]
+    pub credits: ::core::option::Option<KeyCredits>,
+    /// The instant, in the time of the key's shard.
+    #[prost(int64, tag = "2")]
+    pub at_us: i64,
+    /// The units that no lot has paid yet, including those of totals that are no longer kept.
+    #[prost(uint64, tag = "3")]
+    pub debt: u64,
+    /// The final, closing and running totals that have usage, oldest first.
+    #[prost(message, repeated, tag = "4")]
+    pub totals: ::prost::alloc::vec::Vec<WindowUsage>,
+    /// The totals with credits that a reset has cleared, until they would have been final.
+    #[prost(message, repeated, tag = "5")]
+    pub resets: ::prost::alloc::vec::Vec<ResetTotal>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResetTotal {
+    /// Tells apart the resets of one window.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The end of its window.
+    #[prost(int64, tag = "2")]
+    pub end_us: i64,
+    /// The units that it has taken from lots, or owes.
+    #[prost(uint64, tag = "3")]
+    pub from_credits: u64,
+}
 /// Generated client implementations.
 pub mod plans_client {
     #![allow(
@@ -13147,6 +13228,56 @@ pub mod plans_client {
                 .insert(GrpcMethod::new("quorate.v1.Plans", "CreditsList"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns one page of the books of all recorded keys. Needs cluster version 7.
+        pub async fn credits_export(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreditsExportRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreditsExportResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::CountingCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Plans/CreditsExport",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Plans", "CreditsExport"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns what a recovery of credits must know: the cluster's restores, its time, and whether a key was erased.
+        pub async fn credits_recovery(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreditsRecoveryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreditsRecoveryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::CountingCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Plans/CreditsRecovery",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Plans", "CreditsRecovery"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -13272,6 +13403,26 @@ pub mod plans_server {
             request: tonic::Request<super::CreditsListRequest>,
         ) -> std::result::Result<
             tonic::Response<super::CreditsListResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Not yet implemented"))
+        }
+        /// Returns one page of the books of all recorded keys. Needs cluster version 7.
+        async fn credits_export(
+            &self,
+            request: tonic::Request<super::CreditsExportRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreditsExportResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Not yet implemented"))
+        }
+        /// Returns what a recovery of credits must know: the cluster's restores, its time, and whether a key was erased.
+        async fn credits_recovery(
+            &self,
+            request: tonic::Request<super::CreditsRecoveryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreditsRecoveryResponse>,
             tonic::Status,
         > {
             Err(tonic::Status::unimplemented("Not yet implemented"))
@@ -13883,6 +14034,96 @@ pub mod plans_server {
                     };
                     Box::pin(fut)
                 }
+                "/quorate.v1.Plans/CreditsExport" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreditsExportSvc<T: Plans>(pub Arc<T>);
+                    impl<
+                        T: Plans,
+                    > tonic::server::UnaryService<super::CreditsExportRequest>
+                    for CreditsExportSvc<T> {
+                        type Response = super::CreditsExportResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CreditsExportRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Plans>::credits_export(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreditsExportSvc(inner);
+                        let codec = crate::codec::CountingCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/quorate.v1.Plans/CreditsRecovery" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreditsRecoverySvc<T: Plans>(pub Arc<T>);
+                    impl<
+                        T: Plans,
+                    > tonic::server::UnaryService<super::CreditsRecoveryRequest>
+                    for CreditsRecoverySvc<T> {
+                        type Response = super::CreditsRecoveryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CreditsRecoveryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Plans>::credits_recovery(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreditsRecoverySvc(inner);
+                        let codec = crate::codec::CountingCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -13944,7 +14185,7 @@ pub struct KeysCall {
     /// The caller's policy patterns. They must cover the plan that a key leaves, and they limit `erase` and `forget`.
     #[prost(string, repeated, tag = "19")]
     pub patterns: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// With `members`, `usage` and `balances`, the position in the shard. If empty: the start.
+    /// With `members`, `usage`, `balances` and `export`, the position in the shard. If empty: the start.
     #[prost(bytes = "bytes", tag = "20")]
     pub cursor: ::prost::bytes::Bytes,
     /// With `assign`, `change`, `sync_plan`, `overrides`, `credit`, `unblock` and `erase`, the same for all attempts of one call.
@@ -13955,7 +14196,7 @@ pub struct KeysCall {
     pub is_resend: bool,
     #[prost(
         oneof = "keys_call::Call",
-        tags = "4, 5, 6, 7, 8, 9, 11, 13, 14, 15, 16, 17, 18, 21, 22, 30, 31, 40, 41, 42, 43, 44, 45, 46, 47, 48"
+        tags = "4, 5, 6, 7, 8, 9, 11, 13, 14, 15, 16, 17, 18, 21, 22, 30, 31, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49"
     )]
     pub call: ::core::option::Option<keys_call::Call>,
 }
@@ -14041,6 +14282,9 @@ pub mod keys_call {
         /// Fails while the shard may hold keys with this ring hash from before a split.
         #[prost(fixed64, tag = "48")]
         Swept(u64),
+        /// Returns `books`.
+        #[prost(message, tag = "49")]
+        Export(super::CreditsExportRequest),
     }
 }
 /// The response to `KIND_KEYS`.
@@ -14087,7 +14331,7 @@ pub struct KeysReply {
     pub plans: ::prost::alloc::vec::Vec<Plan>,
     #[prost(message, repeated, tag = "17")]
     pub usage: ::prost::alloc::vec::Vec<WindowUsage>,
-    /// The `cursor` for more `members`, `usage` or `credits`, or empty at the end of the shard.
+    /// The `cursor` for more `members`, `usage`, `credits` or `books`, or empty at the end of the shard.
     #[prost(bytes = "bytes", tag = "18")]
     pub next_cursor: ::prost::bytes::Bytes,
     /// True if the command's `permits` are not exactly those decided limits that are concurrency limits in the shard.
@@ -14128,6 +14372,8 @@ pub struct KeysReply {
     /// With `credited`: the expiry of the lot, if it has one.
     #[prost(int64, optional, tag = "46")]
     pub lot_expires_us: ::core::option::Option<i64>,
+    #[prost(message, repeated, tag = "47")]
+    pub books: ::prost::alloc::vec::Vec<KeyBooks>,
 }
 /// One shard's knowledge of the correction of a grant.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -98,6 +98,8 @@ pub mod plans {
     pub const CREDITS_CHANGE: super::Method<crate::v1::CreditsChangeRequest, crate::v1::CreditsChangeResponse> = super::Method::new("/quorate.v1.Plans/CreditsChange");
     pub const CREDITS_GET: super::Method<crate::v1::NamedKey, crate::v1::KeyCredits> = super::Method::new("/quorate.v1.Plans/CreditsGet");
     pub const CREDITS_LIST: super::Method<crate::v1::CreditsListRequest, crate::v1::CreditsListResponse> = super::Method::new("/quorate.v1.Plans/CreditsList");
+    pub const CREDITS_EXPORT: super::Method<crate::v1::CreditsExportRequest, crate::v1::CreditsExportResponse> = super::Method::new("/quorate.v1.Plans/CreditsExport");
+    pub const CREDITS_RECOVERY: super::Method<crate::v1::CreditsRecoveryRequest, crate::v1::CreditsRecoveryResponse> = super::Method::new("/quorate.v1.Plans/CreditsRecovery");
 }
 pub mod monitoring {
     pub const ACTIVITY: super::Method<crate::v1::ActivityRequest, crate::v1::ActivityResponse> = super::Method::new("/quorate.v1.Monitoring/Activity");

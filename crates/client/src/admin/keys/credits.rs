@@ -54,6 +54,13 @@ impl Admin {
         answer.map(Credited::from).map_err(on_old_nodes)
     }
 
+    /// Returns the cluster's restores, and the last erasure of `key`. It exists for `quorate credits recover`.
+    #[doc(hidden)]
+    pub async fn credits_recovery(&self, key: Option<v1::NamedKey>) -> Result<v1::CreditsRecoveryResponse, Error> {
+        let request = v1::CreditsRecoveryRequest { key };
+        self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_RECOVERY).await.map_err(on_old_nodes)
+    }
+
     /// Returns one key's balance and lots.
     ///
     /// # Errors
@@ -93,5 +100,11 @@ impl Admin {
             return Err(Error::new(ErrorKind::Conflict, text));
         }
         Ok(Page::new(answer.balances.into_iter().map(KeyCredits::from).collect(), answer.next_page_token))
+    }
+
+    /// Returns one page of `quorate credits export`.
+    #[doc(hidden)]
+    pub async fn credits_export(&self, request: v1::CreditsExportRequest) -> Result<v1::CreditsExportResponse, Error> {
+        self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_EXPORT).await.map_err(on_old_nodes)
     }
 }

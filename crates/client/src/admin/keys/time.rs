@@ -26,7 +26,7 @@ impl Admin {
     /// # Errors
     /// Fails if a shard has no leader. Some shards may then have jumped, so repeat the call.
     pub async fn advance_time(&self) -> Result<TimeAdvance, Error> {
-        self.call_advance_time(Idempotency::Idempotent, v1::AdvanceTimeRequest { dry_run: false }).await
+        self.call_advance_time(Idempotency::Idempotent, false).await
     }
 
     /// Returns what [`advance_time`](Self::advance_time) would do.
@@ -34,14 +34,11 @@ impl Admin {
     /// # Errors
     /// Fails if a shard has no leader.
     pub async fn advance_time_plan(&self) -> Result<TimeAdvance, Error> {
-        self.call_advance_time(Idempotency::ReadOnly, v1::AdvanceTimeRequest { dry_run: true }).await
+        self.call_advance_time(Idempotency::ReadOnly, true).await
     }
 
-    async fn call_advance_time(
-        &self,
-        kind: Idempotency,
-        request: v1::AdvanceTimeRequest,
-    ) -> Result<TimeAdvance, Error> {
+    async fn call_advance_time(&self, kind: Idempotency, dry_run: bool) -> Result<TimeAdvance, Error> {
+        let request = v1::AdvanceTimeRequest { dry_run };
         let response = self.call(kind, request, rpc::keys::ADVANCE_TIME).await.map_err(on_old_nodes)?;
         Ok(TimeAdvance { shards: response.shards, longest: Duration::from_micros(response.longest_us) })
     }

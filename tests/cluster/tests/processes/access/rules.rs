@@ -82,9 +82,9 @@ fn roles_for_call(path: &str) -> &'static str {
     match call.split_once('/').expect("a path has a service and a method") {
         ("Checks", "Frames" | "Check") | ("Topology", "Watch") => ANY,
         ("Limits", "Authenticate" | "Check") | ("Requests", "Check") | ("LimitsBatches", "Run") => ANY_AND_BILLING,
-        ("Plans", "Assign" | "Unassign" | "Change" | "Revision" | "Sync" | "CreditsChange")
+        ("Plans", "Assign" | "Unassign" | "Change" | "Revision" | "Sync" | "CreditsChange" | "CreditsRecovery")
         | ("Keys", "Erase" | "OverrideSet" | "OverrideRemove") => MANAGES_KEYS,
-        ("Plans", "List" | "Members" | "UsageList" | "UsageGet" | "CreditsGet" | "CreditsList")
+        ("Plans", "List" | "Members" | "UsageList" | "UsageGet" | "CreditsGet" | "CreditsList" | "CreditsExport")
         | ("Keys", "OverrideList" | "Explain") => READS_USAGE,
         ("Checks", "ReportFalsePositive")
         | ("Keys", "Adjust" | "Renew" | "Release")
@@ -289,7 +289,7 @@ async fn assert_patterns_bind_credits(caller: &Caller) {
     let connection = caller.http2().await;
     // Each of these requests starts with its policy.
     let request = v1::NamedKey { policy: "billing".into(), key: String::new() }.encode_to_vec();
-    for call in ["CreditsChange", "CreditsGet", "CreditsList"] {
+    for call in ["CreditsChange", "CreditsGet", "CreditsList", "CreditsExport"] {
         let refused = caller.call(&connection, &format!("/quorate.v1.Plans/{call}"), Some(&request)).await;
         let (code, text) = refused.err().unwrap_or_default();
         assert!(code == PERMISSION_DENIED && text.contains("outside the policy patterns"), "{call}: {code} {text}");

@@ -1,20 +1,56 @@
 //! Writes each acknowledged add and void to the node's log, from which they can be sent again after a restore.
 //!
-//! A line ends with the HTTP route and the body that repeat the change. Repeats are logged too, because the node that took
-//! the first attempt may have stopped before its line. The audit log cannot serve for this: it is bounded, and in the backup.
+//! A change has two lines. The one of [`REQUESTS`] ends with the HTTP route and the body that repeat it. Users' scripts
+//! send that as it is, so it can have no further field. The one of [`EVENTS`] adds what `quorate credits recover` needs:
+//! the cluster's time, whether the change was a repeat, and the hash by which the line of an erasure names the key.
+//!
+//! Repeats are logged too, because the node that took the first attempt may have stopped before its line. The audit log
+//! cannot serve for this: it is bounded, and in the backup.
+//!
+//! Invariant: the targets and the forms of the lines never change, because a recovery reads the logs of earlier releases.
 
 use std::fmt::Write as _;
 
 use quorate_core::{CreditChange, Expiry, Stamp};
-use serde_json::json;
+use serde_json::{Value, json};
 
-/// Logs `change`. `expires` is the expiry that the shard has stored for the lot.
-pub(super) fn write(policy: &str, change: &CreditChange, expires: Option<Stamp>) {
-    // Log filters and recovery match this target, so it does not follow the module's path.
-    tracing::info!(target: "quorate_node::services::keys::credit_log", "acknowledged {}", line(policy, change, expires));
+const REQUESTS: &str = "quorate_node::services::keys::credit_log";
+/// A filter that enables [`REQUESTS`] enables this too.
+const EVENTS: &str = "quorate_node::services::keys::credit_log::events";
+
+/// The cluster's time of a change or an erasure, and the erasure hash of its key.
+#[derive(Clone, Copy)]
+pub(super) struct Event {
+    pub(super) at: Stamp,
+    pub(super) key_hash: u64,
 }
 
-fn line(policy: &str, change: &CreditChange, expires: Option<Stamp>) -> String {
+impl Event {
+    fn line(self, action: &str, mut body: Value) -> String {
+        body["at_us"] = self.at.0.into();
+        body["key_hash"] = format!("{:016x}", self.key_hash).into();
+        format!("{action} {}", ascii(&body))
+    }
+}
+
+/// Logs `change`. `expires` is the expiry that the shard has stored for the lot.
+pub(super) fn write(event: Event, policy: &str, change: &CreditChange, expires: Option<Stamp>, is_repeat: bool) {
+    let (action, mut body) = request(policy, change, expires);
+    let repeatable = ascii(&body);
+    body["repeat"] = is_repeat.into();
+    tracing::info!(target: EVENTS, "{}", event.line(action, body));
+    tracing::info!(target: REQUESTS, "acknowledged /v1/credits/{action} {repeatable}");
+}
+
+/// Logs that a key was erased under `policies`, so that a recovery does not bring it back. The line lacks the key's text.
+pub(super) fn write_erasure(event: Event, policies: &[String]) {
+    for policy in policies {
+        tracing::info!(target: EVENTS, "{}", event.line("erase", json!({ "policy": policy })));
+    }
+}
+
+/// Returns the end of the HTTP route that repeats `change`, and the body.
+fn request(policy: &str, change: &CreditChange, expires: Option<Stamp>) -> (&'static str, Value) {
     let mut body = json!({ "policy": policy, "key": change.key, "id": change.id });
     if let Some(units) = change.units.or(change.void_units) {
         body["units"] = units.into();
@@ -25,16 +61,20 @@ fn line(policy: &str, change: &CreditChange, expires: Option<Stamp>) -> String {
         (None, Expiry::PeriodEnd) => body["expires"] = "period-end".into(),
         _ => {}
     }
-    let mut line = format!("/v1/credits/{} ", if change.units.is_some() { "add" } else { "void" });
+    (if change.units.is_some() { "add" } else { "void" }, body)
+}
+
+/// Writes `body` so that it passes through terminals, and through a log in JSON, whatever its key holds.
+fn ascii(body: &Value) -> String {
+    let mut text = String::new();
     for c in body.to_string().chars() {
-        // The line must pass through terminals, and through a log in JSON, whatever its key holds.
         if (' '..='~').contains(&c) {
-            line.push(c);
+            text.push(c);
         } else {
-            c.encode_utf16(&mut [0; 2]).iter().for_each(|unit| _ = write!(line, "\\u{unit:04x}"));
+            c.encode_utf16(&mut [0; 2]).iter().for_each(|unit| _ = write!(text, "\\u{unit:04x}"));
         }
     }
-    line
+    text
 }
 
 fn rfc_3339(at: Stamp) -> String {
@@ -51,10 +91,10 @@ mod tests {
     use super::*;
 
     fn parsed(change: &CreditChange, expires: Option<Stamp>) -> (String, serde_json::Value) {
-        let line = line("w", change, expires);
+        let (action, body) = request("w", change, expires);
+        let line = ascii(&body);
         assert!(line.chars().all(|c| (' '..='~').contains(&c)), "{line}");
-        let (route, body) = line.split_once(' ').unwrap();
-        (route.to_owned(), serde_json::from_str(body).unwrap())
+        (format!("/v1/credits/{action}"), serde_json::from_str(&line).unwrap())
     }
 
     #[test]

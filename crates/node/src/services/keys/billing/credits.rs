@@ -1,8 +1,8 @@
-//! Adds, voids and lists credits, which live in the shards that own their keys.
+//! Adds, voids, lists and exports credits, which live in the shards that own their keys.
 //!
 //! Invariant: a read follows a commit, so it has every earlier change, and lots expire by the shard's own time.
 
-use quorate_core::{CreditChange, Expiry, PolicyDefs, PolicyId, ShardCommand, Stamp};
+use quorate_core::{CreditChange, Expiry, PolicyDef, PolicyDefs, ShardCommand, Stamp};
 use quorate_proto::convert::keys::{check_key, credit_change, page_size, policy_with_credits};
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
@@ -42,7 +42,8 @@ impl ServiceCall {
             let lots = read.map_err(|status| charged(status, true))?.lots;
             expires_us = lots.into_iter().find(|lot| lot.id == change.id).and_then(|lot| lot.expires_us);
         }
-        credit_log::write(policy, &change, expires_us.map(Stamp));
+        let event = credit_log::Event { at: self.now(), key_hash: self.state.erasure_hash(key) };
+        credit_log::write(event, policy, &change, expires_us.map(Stamp), !credited.changed);
         Ok(credited)
     }
 
@@ -76,6 +77,24 @@ impl ServiceCall {
         Ok(v1::CreditsListResponse { balances, next_page_token: remaining.to_token(), has_lots: part.with_lots })
     }
 
+    pub(in crate::services::keys) async fn export_credits(
+        mut self,
+        request: v1::CreditsExportRequest,
+    ) -> Result<v1::CreditsExportResponse, Status> {
+        self.access.permit_policy(&request.policy)?;
+        self.validated(|state| ensure_credits(state, &request.policy, true)).await?;
+        let mut remaining = Remaining::from_token(request.page_token.as_bytes())?;
+        let part =
+            v1::CreditsExportRequest { page_size: page_size(request.page_size), page_token: String::new(), ..request };
+        let ask = |cursor| v1::KeysCall { cursor, ..self.request(keys_call::Call::Export(part.clone())) };
+        // A shard bounds the rows of one reply, so a page holds no more than that.
+        let mut books = self.page(&mut remaining, 1, ask, |reply| (reply.books, reply.next_cursor)).await?;
+        for key in &mut books {
+            self.state.mark_incomplete(&part.policy, &mut key.totals);
+        }
+        Ok(v1::CreditsExportResponse { books, next_page_token: remaining.to_token() })
+    }
+
     /// Returns whether any key has credits or a debt under `policy`.
     pub(in crate::services) async fn has_balances(&self, policy: &str) -> Result<bool, Status> {
         let mut remaining = Remaining::from_token(b"")?;
@@ -102,7 +121,7 @@ impl ServiceCall {
 
 impl ShardLeader<'_> {
     pub(crate) async fn change_credits(&self, request: &v1::CreditsChangeRequest) -> Served {
-        let policy = still_with_credits(&self.reader().policies(), &request.policy)?;
+        let policy = still_with_credits(&self.reader().policies(), &request.policy)?.id;
         let change = request.change().map_err(invalid)?;
         let (key, is_add) = (self.fingerprint(policy, &request.key), change.units.is_some());
         let answer = self.change_one(ShardCommand::credit(policy, key, change)).await?;
@@ -115,7 +134,7 @@ impl ShardLeader<'_> {
     pub(crate) async fn get_credits(&self, v1::NamedKey { policy, key }: &v1::NamedKey) -> Served {
         self.tick().await?;
         self.read_key(key, |view| {
-            let policy = still_with_credits(view.shard.policy_defs(), policy)?;
+            let policy = still_with_credits(view.shard.policy_defs(), policy)?.id;
             let credits = view.shard.key_credits(view.now, policy, view.fingerprint(policy, key), key);
             Ok(v1::KeysReply { credits: Vec::from_iter(credits.map(v1::KeyCredits::from)), ..Default::default() })
         })
@@ -123,10 +142,17 @@ impl ShardLeader<'_> {
 
     pub(crate) async fn list_credits(&self, request: &v1::CreditsListRequest) -> Served {
         let step = self.step(request.page_size, |view, cursor, max| {
-            let policy = still_with_credits(view.shard.policy_defs(), &request.policy)?;
+            let policy = still_with_credits(view.shard.policy_defs(), &request.policy)?.id;
             Ok(view.balances(policy, request, cursor, max))
         });
         step.await.map(|(credits, reply)| v1::KeysReply { credits, ..reply })
+    }
+
+    pub(crate) async fn export_credits(&self, request: &v1::CreditsExportRequest) -> Served {
+        let step = self.step(request.page_size, |view, cursor, max| {
+            Ok(view.books(still_with_credits(view.shard.policy_defs(), &request.policy)?, cursor, max))
+        });
+        step.await.map(|(books, reply)| v1::KeysReply { books, ..reply })
     }
 }
 
@@ -135,8 +161,8 @@ fn ensure_credits(state: &ControlState, name: &str, needs_lots: bool) -> Result<
     policy_with_credits(state.policy_defs(), name).map(drop)
 }
 
-fn still_with_credits(policies: &PolicyDefs, name: &str) -> Served<PolicyId> {
-    let policy = policy_with_credits(policies, name).map(|policy| policy.id);
+fn still_with_credits<'p>(policies: &'p PolicyDefs, name: &str) -> Served<&'p PolicyDef> {
+    let policy = policy_with_credits(policies, name);
     policy.map_err(|_| invalid(format!("policy {name:?} has just been removed or lost `credits`")))
 }
 

@@ -16,6 +16,7 @@ use quorate_proto::trailers;
 use quorate_proto::v1::{self, ErrorCode, keys_call};
 use tonic::Status;
 
+use super::credit_log;
 use crate::auth::{Action, Scope};
 use crate::control::{ControlCommand, ControlState, Feature, ShardInfo};
 use crate::services::forward::errors::{mismatch, refused};
@@ -48,6 +49,8 @@ impl ServiceCall {
         erased.audit_entries = self.state.entries_to_erase(&record).len() as u64;
         erased.scoped = self.access.has_patterns();
         if !request.dry_run {
+            let event = credit_log::Event { at: self.now(), key_hash: record.hash };
+            credit_log::write_erasure(event, &self.policies_with_credits());
             let copies = Box::pin(self.erase_copies(request.key, record, describe(&erased))).await;
             erased.unreachable =
                 copies.map_err(|status| failed("the key is only partly erased; erase it again", &status))?;

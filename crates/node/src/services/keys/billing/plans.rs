@@ -64,6 +64,17 @@ impl<C: Cluster> plans_server::Plans for Keys<C> {
     async fn credits_list(&self, request: Request<v1::CreditsListRequest>) -> Reply<v1::CreditsListResponse> {
         self.forwarder.handle(request, ServiceCall::list_credits).await
     }
+
+    async fn credits_export(&self, request: Request<v1::CreditsExportRequest>) -> Reply<v1::CreditsExportResponse> {
+        self.forwarder.handle(request, ServiceCall::export_credits).await
+    }
+
+    async fn credits_recovery(
+        &self,
+        request: Request<v1::CreditsRecoveryRequest>,
+    ) -> Reply<v1::CreditsRecoveryResponse> {
+        self.forwarder.handle(request, ServiceCall::describe_recovery).await
+    }
 }
 
 impl ServiceCall {
