@@ -2,14 +2,12 @@
 
 import re
 import sys
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from fastapi.testclient import TestClient
 
 import quorate
 from quorate.testing import FakeCluster
@@ -90,11 +88,11 @@ def test_refused_geocoding_is_not_charged_and_gives_up(monkeypatch: pytest.Monke
     assert (recipe.call_geocoder.call_count, recipe.cluster.remaining("geocoder-budget", "all")) == (3, 50_000)
 
 
-def test_paid_quota_bills_the_reports_that_were_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_webhook_syncs_the_plan_and_suspends_an_unpaid_customer(monkeypatch: pytest.MonkeyPatch) -> None:
     recipe = load("paid-quotas.md", monkeypatch)
-    web = TestClient(recipe.app)
-    web.app_state["customer"] = "acme"
-    post = partial(web.post, "/reports", headers={"idempotency-key": "order-17"})
-    responses = [post(params={"pages": pages}) for pages in ["x", 1, 2, "x", 3]]
-    assert [one.json().get("pages", one.status_code) for one in responses] == [422, 1, 1, 422, 1]
-    assert recipe.cluster.remaining("monthly", "acme") == 999
+    for unpaid in [True, False]:
+        subscription = SimpleNamespace(plan="pro", anchor=None, changes_at=None, unpaid=unpaid)
+        recipe.fetch_subscription = Mock(return_value=subscription)
+        recipe.on_event("acme")
+        decision = recipe.billing.check("burst", "acme")
+        assert (decision.allowed, decision.limit) == (not unpaid, 5000)

@@ -1,6 +1,7 @@
 """The part of the web integrations that no framework affects. It behaves like the Rust client's tower layer."""
 
 import inspect
+import json
 import math
 from collections.abc import Awaitable, Callable, Container, Hashable, Iterable, Mapping, Sequence
 from datetime import timedelta
@@ -11,12 +12,15 @@ from uuid import UUID
 
 from ._addresses import NO_ADDRESS, Origin, address_key
 from ._base import BaseClient
+from ._bill import BILLS, Bill
 from ._errors import CostAboveMaxError, Error, InvalidError, UnavailableError
+from ._exchange import EXCHANGE, Exchange
 from ._keys import bounded, sent_id
 from ._late_keys import REVIEWS, Context, LateKeys
 from ._log import SETUP_INTERVAL_SECONDS, Warnings
 from ._native import Decision, Permit, Responder
-from ._run import Steps
+from ._run import Steps, finish_steps
+from ._streams import hang_up_probe
 from ._types import Key, Limit, Seconds, listed, spec_of
 from ._unchecked import MARK, Mark, cors_headers, is_preflight, is_replaceable, mark_exempt, mark_rejected
 
@@ -50,6 +54,8 @@ class Admitted(NamedTuple):
     decision: Decision
     permit: Permit
     responder: Responder
+    # None if no ending of the request is free.
+    bill: Bill | None
 
     def rate_limit_headers(self, status: int, present: Iterable[tuple[str, str]]) -> Headers:
         """Returns the rate limit headers for a response that has `present`.
@@ -73,6 +79,14 @@ class Rejected(NamedTuple):
     def in_place_of(self, headers: Headers) -> "Rejected":
         """Returns the rejection that replaces a response with `headers`."""
         return self._replace(headers=self.headers + cors_headers(headers))
+
+
+# Nobody reads this response, but access logs show it. The status is the one that nginx logs in this case.
+CUSTOMER_LEFT = Rejected(
+    499,
+    [("content-type", "application/problem+json"), ("cache-control", "no-store")],
+    json.dumps({"status": 499, "title": "Client Closed Request", "detail": "the request was not served"}).encode(),
+)
 
 
 def combined(headers: Headers) -> dict[str, str]:
@@ -116,6 +130,27 @@ def _call_each(rules: Sequence[Callback[Request, Limit | None]], request: Reques
     return limits
 
 
+def _abandon(bill: Bill, permit: Permit, context: Context) -> Steps[Rejected]:
+    permit.discard()
+    mark_rejected(context)
+    context.pop(REVIEWS, None)
+    yield from bill.give_up()
+    return CUSTOMER_LEFT
+
+
+async def unless_left(verdict: Admitted, scope: Context) -> Admitted | Rejected:
+    """Asks the ASGI server whether the customer of a request with an ID is still there, and otherwise gives it up."""
+    bill = verdict.bill
+    if bill is None or not bill.has_id or EXCHANGE not in scope:
+        return verdict
+    try:
+        await scope[EXCHANGE].poll()
+    except BaseException:
+        await finish_steps(_abandon(bill, verdict.permit, scope))
+        raise
+    return await finish_steps(_abandon(bill, verdict.permit, scope)) if bill.has_left() else verdict
+
+
 class Guard(Generic[Request]):
     """Decides requests. `quorate.asgi.RateLimitMiddleware` documents the options."""
 
@@ -156,7 +191,10 @@ class Guard(Generic[Request]):
         if timeout is not None and not _is_duration(timeout):
             raise InvalidError(f"timeout must be a number of seconds or a timedelta, at least 0, not {timeout!r}")
         self._timeout = timeout
-        self._request_id, self.refund_on, self._skip, self._all = request_id, refund_on, skip, limits
+        self._request_id, self._refund_on, self._skip, self._all = request_id, refund_on, skip, limits
+        self._refunds_by_status = refund_on != ()
+        # Whether a request may get a `Bill`. If not, nothing has to watch how it ends.
+        self.may_refund = self._refunds_by_status or request_id is not None
         self._client, self._policy, self._cost = client, policy, cost
         self._fixed_policy = policy if limits is None and isinstance(policy, str) else None
         # Django's middleware and a throttle may share a function, and then count as one limiter.
@@ -234,8 +272,11 @@ class Guard(Generic[Request]):
             raise InvalidError(f"the function `request_id` must return a str, an int, a UUID or None, not {value!r}")
         return sent_id(str(value))
 
-    def admit(self, request: Request, context: Context) -> Steps[Admitted | Rejected | None]:
-        """Checks the request's limits, and serves a leaky bucket's delay. Returns None if there is none to check."""
+    def admit(self, request: Request, context: Context, has_run: bool = False) -> Steps[Admitted | Rejected | None]:
+        """Checks the request's limits, and serves a leaky bucket's delay. Returns None if there is none to check.
+
+        Unless its handler `has_run`, a request that can no longer be served is given up.
+        """
         # If a function raises, as authentication may, the request is still unchecked.
         limits = yield from self._limits(request, context)
         if limits is None:
@@ -265,11 +306,19 @@ class Guard(Generic[Request]):
             # A review would take the limits that were not granted for ones that were left out.
             context.pop(REVIEWS, None)
             return Rejected(*self._responder.denied(decision))
+        bill = None
+        if request_id is not None or self._refunds_by_status:
+            exchange: Exchange | None = context.get(EXCHANGE)
+            has_left = hang_up_probe(context) if exchange is None else exchange.has_left
+            bill = Bill(self._client, decision, request_id is not None, self._refund_on, has_left, self._warn)
+            if not has_run and ((bill.has_id and has_left()) or (exchange is not None and exchange.has_failed)):
+                return (yield from _abandon(bill, permit, context))
+            (context.setdefault(BILLS, []) if exchange is None else exchange.bills).append(bill)
         if MARK in context:
             context[MARK].granted += tuple(one.policy for one in limits)
         if self._all is not None:
             self._granted(context).extend(limits)
-        return Admitted(decision, permit, self._responder)
+        return Admitted(decision, permit, self._responder, bill)
 
     def _has_part_in(self, denial: Decision) -> bool:
         """Returns whether this guard's policy, if it has a fixed one, is among those that have denied."""
@@ -311,7 +360,7 @@ class Guard(Generic[Request]):
                     " and ".join(mark.granted),
                 )
             return headers
-        verdict = yield from self.admit(request, context)
+        verdict = yield from self.admit(request, context, has_run=True)
         if verdict is None:
             return headers
         is_kept = isinstance(verdict, Rejected) and not is_replaceable(context, status)
@@ -324,18 +373,7 @@ class Guard(Generic[Request]):
             )
         if isinstance(verdict, Admitted):
             verdict.permit.discard()
-            yield from self.conclude(verdict, status)
+            if verdict.bill is not None:
+                yield from verdict.bill.respond(status)
             return verdict.all_headers(status, headers)
         return headers if is_kept else verdict.in_place_of(headers)
-
-    def conclude(self, admitted: Admitted, status: int) -> Steps[None]:
-        """Refunds the request if its status is not billed. Run it before responding, so that a retry is charged anew.
-
-        The charge of a request ID stays if another request with that ID was served, or is still running.
-        """
-        if status not in self.refund_on:
-            return
-        try:
-            yield self._client._connection.refund(admitted.decision, None)
-        except Error as error:
-            self._warn("a request with status %d may stay charged: %s", status, error)

@@ -1,10 +1,13 @@
 """Middleware for ASGI applications, such as those of Starlette, FastAPI, Quart and Django."""
 
-from collections.abc import Awaitable, Callable, Container, Mapping, MutableMapping, Sequence
+import sys
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from typing import Any, TypeAlias
 
+from . import _exchange
 from ._addresses import address_key, asgi_origin
 from ._clients import AsyncClient, Client
+from ._exchange import HANDSHAKE_STATUSES, Exchange
 from ._guard import (
     DECISION,
     TRY_AGAIN_LATER,
@@ -16,7 +19,9 @@ from ._guard import (
     Limits,
     Rejected,
     can_respond,
+    unless_left,
 )
+from ._hooks import watch_starlette
 from ._late_keys import REVIEWS, review
 from ._run import finish_steps
 from ._types import Key, Seconds
@@ -24,13 +29,11 @@ from ._unchecked import MARK, Mark
 
 __all__ = ["RateLimitMiddleware", "client_address"]
 
-Scope: TypeAlias = MutableMapping[str, Any]
-Message: TypeAlias = MutableMapping[str, Any]
-Receive: TypeAlias = Callable[[], Awaitable[Message]]
-Send: TypeAlias = Callable[[Message], Awaitable[None]]
+Scope: TypeAlias = _exchange.Scope
+Message: TypeAlias = _exchange.Message
+Receive: TypeAlias = _exchange.Receive
+Send: TypeAlias = _exchange.Send
 
-# The status that each message stands for, if it ends a WebSocket's handshake.
-_HANDSHAKE_STATUSES = {"websocket.accept": 101, "websocket.close": 403}
 # A stream that a rejection has replaced is interrupted after this many messages, because it may never end.
 _MAX_DROPPED_MESSAGES = 16
 
@@ -50,6 +53,15 @@ async def _reject(scope: Scope, send: Send, rejected: Rejected) -> None:
     headers = _encoded([*rejected.headers, ("content-length", str(len(rejected.body)))])
     await send({"type": f"{prefix}http.response.start", "status": rejected.status, "headers": headers})
     await send({"type": f"{prefix}http.response.body", "body": rejected.body})
+
+
+def _adding_headers(send: Send, verdict: Admitted) -> Send:
+    async def send_with_headers(message: Message) -> None:
+        if message["type"] == "http.response.start":
+            message = {**message, "headers": _encoded(verdict.all_headers(message["status"], _decoded(message)))}
+        await send(message)
+
+    return send_with_headers
 
 
 def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Mapping[str, Any]], str | None]:
@@ -84,7 +96,11 @@ class RateLimitMiddleware:
             same key and cost, a `Limit`, or a function of the scope that returns a `Limit` or None.
         request_id: A function of the scope that returns the request's ID, or None. A repeat is not charged, and
             reaches the application with `decision.replayed`. The application must do its work once for each ID.
-        refund_on: The statuses of responses whose charge is refunded. An exception counts as 500.
+            A repeat that ends with a status of 400 or above does not keep the order billed. If the customer has left
+            before the application starts, the request is refunded, and the application does not run.
+        refund_on: The statuses of responses whose charge is refunded. An exception, a cancellation and a stream that
+            fails before its first chunk count as 500, and a refused WebSocket handshake as 403. Nothing is refunded
+            after the first chunk, or if the customer has hung up after the application started.
         timeout: How long a request waits for its decision, until the circuit breaker opens. The default is the client's
             timeout, but a request that has an ID and fails closed waits at least 5 seconds, whatever the breaker does.
         trusted_proxies: The networks whose X-Forwarded-For the default key believes, and "unix" for a Unix socket.
@@ -126,43 +142,39 @@ class RateLimitMiddleware:
             trusted_proxies=trusted_proxies,
             headers=headers,
         )
+        if self._guard.may_refund and "starlette.applications" in sys.modules:
+            watch_starlette()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):
             return await self._app(scope, receive, send)
+        exchange = None
+        if self._guard.may_refund:
+            exchange = Exchange(scope, receive, send)
+            receive, send = exchange.receive, exchange.send
         if self._if_unchecked:
-            return await self._check_afterwards(scope, receive, send)
+            work = self._check_afterwards(scope, receive, send)
+        else:
+            work = self._check_first(scope, receive, send, exchange)
+        await (work if exchange is None else exchange.run(work))
+
+    async def _check_first(self, scope: Scope, receive: Receive, send: Send, exchange: Exchange | None) -> None:
         verdict = await finish_steps(self._guard.admit(scope, scope))
+        if exchange is not None and isinstance(verdict, Admitted) and verdict.bill is not None:
+            exchange.follow(verdict.bill)
+            verdict = await unless_left(verdict, scope)
         if verdict is None:
             await self._app(scope, receive, send)
         elif isinstance(verdict, Rejected):
             return await _reject(scope, send, verdict)
         else:
-            await self._serve(scope, receive, send, verdict)
+            scope[DECISION] = verdict.decision
+            try:
+                await self._app(scope, receive, _adding_headers(send, verdict))
+            finally:
+                verdict.permit.discard()
         if REVIEWS in scope:
             await finish_steps(review(scope))
-
-    async def _serve(self, scope: Scope, receive: Receive, send: Send, verdict: Admitted) -> None:
-        has_responded = False
-
-        async def send_with_headers(message: Message) -> None:
-            nonlocal has_responded
-            has_responded = True
-            if message["type"].endswith("http.response.start") and message["status"] in self._guard.refund_on:
-                await finish_steps(self._guard.conclude(verdict, message["status"]))
-            if message["type"] == "http.response.start":
-                message = {**message, "headers": _encoded(verdict.all_headers(message["status"], _decoded(message)))}
-            await send(message)
-
-        scope[DECISION] = verdict.decision
-        try:
-            await self._app(scope, receive, send_with_headers)
-        except Exception:
-            if not has_responded:
-                await finish_steps(self._guard.conclude(verdict, 500))
-            raise
-        finally:
-            verdict.permit.discard()
 
     async def _check_afterwards(self, scope: Scope, receive: Receive, send: Send) -> None:
         mark = scope.setdefault(MARK, Mark())
@@ -176,7 +188,7 @@ class RateLimitMiddleware:
                 if dropped > _MAX_DROPPED_MESSAGES:
                     raise ConnectionAbortedError("a rate limit has replaced this response")
                 return
-            status = None if has_responded else message.get("status") or _HANDSHAKE_STATUSES.get(message["type"])
+            status = None if has_responded else message.get("status") or HANDSHAKE_STATUSES.get(message["type"])
             has_responded = has_responded or status is not None
             if status is None or self._guard.lets_response_pass(mark):
                 return await send(message)

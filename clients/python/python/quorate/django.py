@@ -1,6 +1,8 @@
 """Middleware for Django's `MIDDLEWARE`, under WSGI or ASGI."""
 
+import asyncio
 from collections.abc import Callable, Container, Sequence
+from typing import Any
 
 from django.conf import settings
 from django.http import HttpRequest
@@ -8,8 +10,10 @@ from django.http.response import HttpResponseBase
 from django.utils.deprecation import MiddlewareMixin
 
 from ._addresses import address_key
+from ._bill import Bill
 from ._clients import Client
-from ._django import context_of, django_origin, is_free_preflight, response_of
+from ._django import context_of, django_origin, is_free_preflight, report_response, response_of, watch_endings
+from ._exchange import EXCHANGE
 from ._guard import DECISION, Admitted, Also, Guard, Headers, Limits, Rejected, combined
 from ._late_keys import REVIEWS, review
 from ._run import wait_for_steps
@@ -90,9 +94,48 @@ class _BeforeView(MiddlewareMixin):
             _after_close(response, verdict.permit.discard)
         else:
             verdict.permit.discard()
-        wait_for_steps(self._guard.conclude(verdict, response.status_code))
+        if verdict.bill is not None:
+            report_response(request, response, verdict.bill)
         _set_headers(response, verdict.rate_limit_headers(response.status_code, response.items()))
         return response
+
+
+class _Refunding(_BeforeView):
+    """Also reports the exceptions for which Django makes no response, such as that of a timeout."""
+
+    def process_view(self, request: HttpRequest, view: object, *_: object) -> HttpResponseBase | None:
+        rejection = super().process_view(request, view)
+        # Under ASGI, this thread goes on after the request was canceled, but the view will not run.
+        if vars(request).get("_quorate_interrupted") and (bill := self._take_bill(request)):
+            wait_for_steps(bill.give_up())
+        return rejection
+
+    def _take_bill(self, request: HttpRequest) -> Bill | None:
+        verdict: Admitted | None = vars(request).get("_quorate_admitted", {}).pop(self, None)
+        if verdict is None:
+            return None
+        verdict.permit.discard()
+        return verdict.bill
+
+    def __call__(self, request: HttpRequest) -> Any:
+        try:
+            return super().__call__(request)
+        except BaseException as error:
+            bill = self._take_bill(request)
+            # Under ASGI, only the exchange can tell a cancellation from a hang-up.
+            if bill is not None and (EXCHANGE in context_of(request) or not isinstance(error, asyncio.CancelledError)):
+                wait_for_steps(bill.fail(error))
+            raise
+
+    async def __acall__(self, request: HttpRequest) -> HttpResponseBase:
+        try:
+            return await super().__acall__(request)
+        except BaseException as error:
+            bill = self._take_bill(request)
+            vars(request)["_quorate_interrupted"] = True
+            if bill is not None and (exchange := context_of(request).get(EXCHANGE)):
+                await exchange.fail([bill], error)
+            raise
 
 
 class _IfUnchecked(MiddlewareMixin):
@@ -158,5 +201,8 @@ def middleware(
         headers=headers,
         has_user_in_context=False,
     )
-    base = _IfUnchecked if if_unchecked else _BeforeView
+    base: type[MiddlewareMixin] = _IfUnchecked if if_unchecked else _BeforeView
+    if guard.may_refund and not if_unchecked:
+        base = _Refunding
+        watch_endings()
     return type("RateLimitMiddleware", (base,), {"_guard": guard, "_limits": staticmethod(limits) if limits else None})

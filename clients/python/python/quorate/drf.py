@@ -1,7 +1,9 @@
 """A throttle for Django REST Framework."""
 
 import contextlib
+import functools
 import importlib
+import inspect
 import json
 from collections.abc import Callable, Container, Sequence
 from typing import TYPE_CHECKING, Any
@@ -10,8 +12,9 @@ from django.http.response import HttpResponseBase
 from rest_framework.exceptions import APIException, Throttled
 from rest_framework.throttling import BaseThrottle
 
+from ._bill import Bill
 from ._clients import Client
-from ._django import context_of, django_origin, is_free_preflight, response_of
+from ._django import context_of, django_origin, is_free_preflight, report_response, response_of, watch_endings
 from ._guard import DECISION, Admitted, Also, Guard, Limits, Rejected, combined
 from ._run import wait_for_steps
 from ._types import Key, Seconds
@@ -46,7 +49,26 @@ def _with_missing_headers(response: HttpResponseBase, rejected: Rejected) -> Htt
     return response
 
 
-def _amend_response(view: "APIView", guard: "Guard[Request]", verdict: Admitted | Rejected) -> None:
+def _report_interruptions(view: "APIView", bill: Bill) -> None:
+    """Reports the exceptions of the view's method that REST Framework does not handle, such as a worker's timeout."""
+    name = str(view.request.method).lower()
+    method = getattr(view, name, None) if name in view.http_method_names else None
+    if method is None or inspect.iscoroutinefunction(method):
+        return
+
+    @functools.wraps(method)
+    def reporting(*arguments: Any, **options: Any) -> Any:
+        try:
+            return method(*arguments, **options)
+        except BaseException as error:
+            if not isinstance(error, Exception):
+                wait_for_steps(bill.fail(error))
+            raise
+
+    view.__dict__[name] = reporting
+
+
+def _amend_response(view: "APIView", verdict: Admitted | Rejected) -> None:
     """Adds the headers to the view's response, or replaces it. A throttle has no other way to reach it."""
     handle, finalize = view.handle_exception, view.finalize_response
 
@@ -57,7 +79,8 @@ def _amend_response(view: "APIView", guard: "Guard[Request]", verdict: Admitted 
             try:
                 return handle(error)
             except Exception:
-                wait_for_steps(guard.conclude(verdict, 500))
+                if verdict.bill is not None:
+                    wait_for_steps(verdict.bill.fail(error))
                 raise
         if _formats_errors(view):
             with contextlib.suppress(Throttled, _Failure):
@@ -70,7 +93,8 @@ def _amend_response(view: "APIView", guard: "Guard[Request]", verdict: Admitted 
         if isinstance(verdict, Rejected):
             return _with_missing_headers(response, verdict)
         verdict.permit.discard()
-        wait_for_steps(guard.conclude(verdict, response.status_code))
+        if verdict.bill is not None:
+            report_response(view.request, response, verdict.bill)
         # An exception handler may give a later throttle's denial any status.
         status = 429 if getattr(view, "_quorate_denied", False) else response.status_code
         for name, value in combined(verdict.rate_limit_headers(status, response.items())).items():
@@ -124,6 +148,8 @@ def throttle(
         headers=headers,
         falls_back_to_address=not require_key,
     )
+    if guard.may_refund:
+        watch_endings()
 
     class QuorateThrottle(BaseThrottle):
         _wait: float | None = None
@@ -138,9 +164,11 @@ def throttle(
                 return True
             verdict = wait_for_steps(guard.admit(request, context_of(request)))
             if verdict is not None:
-                _amend_response(view, guard, verdict)
+                _amend_response(view, verdict)
             if isinstance(verdict, Admitted):
                 request.META[DECISION] = verdict.decision
+                if verdict.bill is not None:
+                    _report_interruptions(view, verdict.bill)
             if not isinstance(verdict, Rejected):
                 return True
             if verdict.status != 429:

@@ -2,7 +2,7 @@
 
 import inspect
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, MutableMapping, Sequence
 from typing import Annotated, Any, cast
 
 from fastapi import Depends, HTTPException, Request, Response, WebSocketException
@@ -12,8 +12,22 @@ from fastapi.requests import HTTPConnection
 from starlette.exceptions import HTTPException as StarletteException
 
 from ._addresses import asgi_origin
+from ._bill import FAILED, Bill
 from ._clients import AsyncClient, Client
-from ._guard import TRY_AGAIN_LATER, Admitted, AsyncAlso, Callback, Guard, Limits, Rejected, can_respond, combined
+from ._exchange import EXCHANGE
+from ._guard import (
+    TRY_AGAIN_LATER,
+    Admitted,
+    AsyncAlso,
+    Callback,
+    Guard,
+    Limits,
+    Rejected,
+    can_respond,
+    combined,
+    unless_left,
+)
+from ._hooks import watch_starlette
 from ._late_keys import REVIEWS, review
 from ._native import Decision
 from ._run import finish_steps
@@ -48,11 +62,24 @@ async def _respond(_: HTTPConnection, rejection: _Rejection) -> Response:
     return rejection.response
 
 
-def _status(error: Exception) -> int:
-    """Returns the status with which FastAPI's own handlers answer `error`."""
-    if isinstance(error, RequestValidationError):
-        return 422
-    return error.status_code if isinstance(error, StarletteException) else 500
+def _follow_route(scope: MutableMapping[str, Any], bill: Bill) -> None:
+    """Marks the bill as running until the route's function has ended, which is when FastAPI closes this stack."""
+    if scope["type"] == "http" and (stack := scope.get("fastapi_function_astack")) is not None:
+        bill.is_running = True
+        stack.callback(setattr, bill, "is_running", False)
+
+
+async def _report(scope: MutableMapping[str, Any], bill: Bill, error: BaseException) -> None:
+    """Reports an exception of the route, unless its exchange will see the response to it."""
+    if exchange := scope.get(EXCHANGE):
+        if not isinstance(error, Exception):
+            await exchange.fail([bill], error)
+    # A WebSocket that was served also ends with an exception.
+    elif scope["type"] == "http":
+        # The application had started before this limiter was made, so assume FastAPI's own handlers.
+        status = error.status_code if isinstance(error, StarletteException) else FAILED
+        status = 422 if isinstance(error, RequestValidationError) else status
+        await finish_steps(bill.fail(error) if status == FAILED else bill.respond(status))
 
 
 def _signature(limits: Callable[..., object]) -> inspect.Signature:
@@ -88,8 +115,8 @@ class RateLimit:
         @app.get("/search", dependencies=[Depends(RateLimit(limiter, "per-address"))])
 
     The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of the `Request`, or of the
-    `WebSocket` in a handshake. FastAPI adds no headers to a `Response` that the route builds itself. A dependency
-    does not see the response, so `refund_on` applies only to exceptions, such as that of a failed validation.
+    `WebSocket` in a handshake. FastAPI adds no headers to a `Response` that the route builds itself. `refund_on`
+    applies to the response that the application sends, if you create the `RateLimit` before the application starts.
 
     The function `limits` is itself a dependency, so it runs after the authentication that it depends on. For the
     request, give it an `HTTPConnection`, which FastAPI also passes in a WebSocket's handshake.
@@ -129,12 +156,16 @@ class RateLimit:
             trusted_proxies=trusted_proxies,
             headers=headers,
         )
+        if self._guard.may_refund:
+            watch_starlette()
         self._has_limits = limits is not None
         if limits is not None:
             self.__signature__ = _signature(limits)
 
     async def __call__(self, request: HTTPConnection, response: Response) -> AsyncIterator[Decision | None]:
         verdict = await finish_steps(self._guard.admit(cast("Request", request), request.scope))
+        if self._guard.may_refund and isinstance(verdict, Admitted):
+            verdict = await unless_left(verdict, request.scope)
         if verdict is None:
             yield request.scope.get(_DECISIONS, {}).get(self)
         elif isinstance(verdict, Rejected) and not can_respond(request.scope):
@@ -148,14 +179,15 @@ class RateLimit:
             response.headers.update(combined(verdict.rate_limit_headers(200, response.headers.items())))
             if self._has_limits:
                 request.scope.setdefault(_DECISIONS, {})[self] = verdict.decision
+            if verdict.bill is not None:
+                _follow_route(request.scope, verdict.bill)
             try:
                 yield verdict.decision
-            except Exception as error:
+            except BaseException as error:
                 if isinstance(error, _Rejection):
                     error.add_outer(verdict)
-                # A WebSocket that was served also ends with an exception.
-                if request.scope["type"] == "http":
-                    await finish_steps(self._guard.conclude(verdict, _status(error)))
+                if verdict.bill is not None:
+                    await _report(request.scope, verdict.bill, error)
                 raise
             finally:
                 verdict.permit.discard()

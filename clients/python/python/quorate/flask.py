@@ -2,12 +2,13 @@
 
 import functools
 import inspect
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 import flask
 from flask import Flask, Request, Response, request
+from werkzeug.wsgi import ClosingIterator
 
 from ._addresses import Origin, address_key, wsgi_origin
 from ._clients import Client
@@ -15,6 +16,7 @@ from ._errors import InvalidError
 from ._guard import DECISION, Admitted, Also, Guard, Limits, Rejected, combined, own_name
 from ._late_keys import REVIEWS, review
 from ._run import wait_for_steps
+from ._streams import is_file, watched
 from ._types import Key, Seconds
 from ._unchecked import MARK, is_preflight, mark_exempt
 
@@ -108,6 +110,10 @@ class RateLimit:
         # In debug mode and in tests, an exception gets no response.
         flask.got_request_exception.connect(_end_failed_request)
         flask.request_started.connect(_warn_if_bypassed)
+        if self._guard.may_refund:
+            flask.request_finished.connect(_report_response)
+            # Flask sends no other signal for a `BaseException`, such as that of a worker's timeout.
+            flask.request_tearing_down.connect(_end_failed_request)
 
     def init_app(self, app: Flask) -> None:
         """Checks every request of `app`, except those for static files."""
@@ -174,7 +180,6 @@ class RateLimit:
             response.call_on_close(verdict.permit.discard)
         else:
             verdict.permit.discard()
-        wait_for_steps(self._guard.conclude(verdict, response.status_code))
         response.headers.update(combined(verdict.rate_limit_headers(response.status_code, response.headers.items())))
         return response
 
@@ -188,8 +193,29 @@ def _warn_if_bypassed(app: Flask, **_: object) -> None:
         )
 
 
-def _end_failed_request(_: Flask, **__: object) -> None:
-    for limit, verdict in request.environ.get(_VERDICTS, {}).items():
-        if isinstance(verdict, Admitted):
-            verdict.permit.discard()
-            wait_for_steps(limit._guard.conclude(verdict, 500))
+def _admitted() -> list[Admitted]:
+    return [one for one in request.environ.get(_VERDICTS, {}).values() if isinstance(one, Admitted)]
+
+
+def _report_response(_: Flask, response: Response, **__: object) -> None:
+    """Reports the response as all `after_request` functions have left it."""
+    for verdict in _admitted():
+        if (bill := verdict.bill) is None:
+            continue
+        wait_for_steps(bill.respond(response.status_code))
+        body = response.response
+        if not (bill.is_open and response.is_streamed) or is_file(body, request.environ):
+            bill.keep()
+            continue
+        response.response = ClosingIterator(watched(cast("Iterable[bytes]", body), bill), getattr(body, "close", None))
+
+
+def _end_failed_request(
+    _: Flask, exception: BaseException | None = None, exc: BaseException | None = None, **__: object
+) -> None:
+    if (error := exc if exception is None else exception) is None:
+        return
+    for verdict in _admitted():
+        verdict.permit.discard()
+        if verdict.bill is not None:
+            wait_for_steps(verdict.bill.fail(error))

@@ -4,14 +4,16 @@ import sys
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from http import HTTPStatus
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias
 
 from ._addresses import address_key, wsgi_origin
+from ._bill import Bill
 from ._clients import Client
-from ._guard import DECISION, Admitted, Also, Guard, Headers, Limits, Rejected
+from ._guard import CUSTOMER_LEFT, DECISION, Admitted, Also, Guard, Headers, Limits, Rejected
 from ._late_keys import REVIEWS, review
 from ._native import Permit
 from ._run import wait_for_steps
+from ._streams import failing, is_file
 from ._types import Key, Seconds
 from ._unchecked import MARK, Mark
 
@@ -19,6 +21,11 @@ __all__ = ["RateLimitMiddleware", "client_address"]
 
 Environ: TypeAlias = dict[str, Any]
 StartResponse: TypeAlias = Callable[..., Any]
+
+
+def _close(body: Iterable[bytes]) -> None:
+    if hasattr(body, "close"):
+        body.close()
 
 
 class _Body:
@@ -32,20 +39,82 @@ class _Body:
 
     def close(self) -> None:
         self._permit.discard()
-        if hasattr(self._body, "close"):
-            self._body.close()
+        _close(self._body)
 
 
-class _SizedBody(_Body):
-    """A body with the length from which servers derive a Content-Length."""
+class _SizedBody:
+    """A body with the length of the one that it wraps, from which servers derive a Content-Length."""
+
+    def __init__(self, body: Iterable[bytes], original: Sized) -> None:
+        self._body, self._original = body, original
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._body)
 
     def __len__(self) -> int:
-        return len(cast("Sized", self._body))
+        return len(self._original)
+
+    def close(self) -> None:
+        _close(self._body)
+
+
+def _as_sized_as(original: Iterable[bytes], wrapper: Iterable[bytes]) -> Iterable[bytes]:
+    return _SizedBody(wrapper, original) if isinstance(original, Sized) else wrapper
+
+
+class _BilledResponse:
+    """The response to a request that has a bill. An application may replace its status until the first chunk."""
+
+    def __init__(self, bill: Bill, start_response: StartResponse) -> None:
+        self._bill, self._start_response = bill, start_response
+        self._status: int | None = None
+        self._body: Iterable[bytes] = ()
+
+    def run(self, app: Callable[[Environ, StartResponse], Iterable[bytes]], environ: Environ) -> Iterable[bytes]:
+        with failing(self._bill):
+            self._body = app(environ, self._start)
+        if isinstance(self._body, list | tuple) or is_file(self._body, environ):
+            self._end()
+        elif self._status is not None:
+            wait_for_steps(self._bill.respond(self._status))
+        return _as_sized_as(self._body, self) if self._bill.is_open else self._body
+
+    def _end(self) -> None:
+        if self._bill.is_open:
+            wait_for_steps(self._bill.fail() if self._status is None else self._bill.respond(self._status))
+            self._bill.keep()
+
+    def _start(self, status: str, headers: Headers, *exception: object) -> Callable[[bytes], object]:
+        write = self._start_response(status, headers, *exception)
+        self._status = int(status[:3])
+
+        def write_chunk(chunk: bytes) -> object:
+            if chunk:
+                self._end()
+            return write(chunk)
+
+        return write_chunk
+
+    def __iter__(self) -> Iterator[bytes]:
+        with failing(self._bill):
+            for chunk in self._body:
+                if chunk:
+                    self._end()
+                yield chunk
+        self._end()
+
+    def close(self) -> None:
+        try:
+            if self._status is not None:
+                self._end()
+        finally:
+            _close(self._body)
 
 
 def _reject(environ: Environ, start_response: StartResponse, rejected: Rejected, *exception: object) -> list[bytes]:
     headers = [*rejected.headers, ("content-length", str(len(rejected.body)))]
-    start_response(f"{rejected.status} {HTTPStatus(rejected.status).phrase}", headers, *exception)
+    phrase = "Client Closed Request" if rejected is CUSTOMER_LEFT else HTTPStatus(rejected.status).phrase
+    start_response(f"{rejected.status} {phrase}", headers, *exception)
     return [] if environ.get("REQUEST_METHOD") == "HEAD" else [rejected.body]
 
 
@@ -102,8 +171,7 @@ class _UncheckedResponse:
         yield from self._replacement or ()
 
     def close(self) -> None:
-        if hasattr(self._body, "close"):
-            self._body.close()
+        _close(self._body)
 
 
 def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Mapping[str, Any]], str | None]:
@@ -170,17 +238,15 @@ class RateLimitMiddleware:
 
     def _serve(self, environ: Environ, start_response: StartResponse, verdict: Admitted) -> Iterable[bytes]:
         def start_with_headers(status: str, own: Headers, *exception: object) -> Any:
-            wait_for_steps(self._guard.conclude(verdict, int(status[:3])))
             return start_response(status, verdict.all_headers(int(status[:3]), own), *exception)
 
         environ[DECISION] = verdict.decision
         try:
-            body = self._app(environ, start_with_headers)
-        except BaseException as error:
+            if verdict.bill is None:
+                body = self._app(environ, start_with_headers)
+            else:
+                body = _BilledResponse(verdict.bill, start_with_headers).run(self._app, environ)
+        except BaseException:
             verdict.permit.discard()
-            if isinstance(error, Exception):
-                wait_for_steps(self._guard.conclude(verdict, 500))
             raise
-        if not verdict.permit.is_held():
-            return body
-        return (_SizedBody if isinstance(body, Sized) else _Body)(body, verdict.permit)
+        return _as_sized_as(body, _Body(body, verdict.permit)) if verdict.permit.is_held() else body

@@ -1,0 +1,229 @@
+"""Watches the messages of an ASGI request, and reports its ending to its bills.
+
+The outermost `Exchange` of a request is in its scope. It alone tells whether the customer has left, because middleware
+further in makes up an `http.disconnect` after its own timeout. It also ends the bills of all limiters further in.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, MutableMapping
+from typing import Any, TypeAlias
+
+from ._bill import FAILED, Bill
+from ._run import Steps, finish_steps
+
+Scope: TypeAlias = MutableMapping[str, Any]
+Message: TypeAlias = MutableMapping[str, Any]
+Receive: TypeAlias = Callable[[], Awaitable[Message]]
+Send: TypeAlias = Callable[[Message], Awaitable[None]]
+App: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
+
+# The name under which the scope has its outermost `Exchange`.
+EXCHANGE = "quorate.exchange"
+# The status that each message stands for, if it ends a WebSocket's handshake.
+HANDSHAKE_STATUSES = {"websocket.accept": 101, "websocket.close": 403}
+
+_DISCONNECTS = ("http.disconnect", "websocket.disconnect")
+_BODIES = ("http.response.body", "websocket.http.response.body")
+_FILES = ("http.response.pathsend", "http.response.zerocopysend")
+# Looking for a disconnect stops when this much of the request waits for the application.
+_MAX_EARLY_MESSAGES = 16
+_MAX_EARLY_BYTES = 65_536
+# The turns of the event loop within which a server delivers a message that it already has.
+_POLL_TURNS = 2
+
+
+class _Inbox:
+    """A `receive` that notices a disconnect, and can look ahead for one without losing a message."""
+
+    def __init__(self, receive: Receive) -> None:
+        self._receive = receive
+        self._early: deque[Message] = deque()
+        self._reader: asyncio.Task[None] | None = None
+        self._readers = 0
+        self._is_polling = False
+        self.has_read = self.has_left = False
+        # Once the response is complete, servers report a disconnect although the customer has been served.
+        self.is_complete = False
+
+    async def _read(self) -> Message:
+        self.has_read = True
+        self._readers += 1
+        try:
+            message = await self._receive()
+        finally:
+            self._readers -= 1
+        if message.get("type") in _DISCONNECTS and not self.is_complete:
+            self.has_left = True
+        return message
+
+    def _has_space(self) -> bool:
+        size = sum(len(one.get("body") or b"") for one in self._early)
+        return len(self._early) < _MAX_EARLY_MESSAGES and size < _MAX_EARLY_BYTES
+
+    async def _read_early(self) -> None:
+        while self._is_polling and not (self.has_left or self._readers) and self._has_space():
+            self._early.append(await self._read())
+        self._reader = None
+
+    async def poll(self) -> None:
+        """Reads the messages that the server already has. A cancellation takes effect afterward."""
+        if self.has_left or self.is_complete:
+            return
+        self._is_polling = True
+        # Not every server lets a read be canceled, so one that has to wait becomes the application's next.
+        self._reader = self._reader or asyncio.create_task(self._read_early())
+        cancellation = None
+        for _ in range(_POLL_TURNS):
+            try:
+                await asyncio.sleep(0)
+            except asyncio.CancelledError as error:
+                cancellation = error
+        self._is_polling = False
+        if cancellation is not None:
+            raise cancellation
+
+    async def receive(self) -> Message:
+        while not self._early and (reader := self._reader) is not None:
+            if reader.done():
+                self._reader = None
+                reader.result()
+            else:
+                await asyncio.wait([reader])
+        return self._early.popleft() if self._early else await self._read()
+
+    def close(self) -> None:
+        self.is_complete = True
+        reader, self._reader = self._reader, None
+        if reader is not None and not reader.cancel() and not reader.cancelled():
+            # The application has not asked for the message that could not be read.
+            reader.exception()
+
+
+class Exchange:
+    """One request, as it passes one layer of an application. `run` the next layer with its `receive` and `send`."""
+
+    def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        self._scope, self._send = scope, send
+        self.bills: list[Bill] = []
+        # Whether the customer has got an error, so that a handler which starts now can serve nobody.
+        self.has_failed = False
+        self._is_whole = False
+        self._start: Message | None = None
+        outer: Exchange | None = scope.get(EXCHANGE)
+        self._is_outermost = outer is None or outer._inbox.is_complete
+        self._inbox: _Inbox = _Inbox(receive) if outer is None or self._is_outermost else outer._inbox
+        self.receive: Receive = self._inbox.receive if self._is_outermost else receive
+        if self._is_outermost:
+            scope[EXCHANGE] = self
+
+    def follow(self, bill: Bill) -> None:
+        """Takes the bill of this layer's own limiter. The outermost exchange has every bill anyway."""
+        if not self._is_outermost:
+            self.bills.append(bill)
+            bill.is_running = True
+
+    def has_left(self) -> bool:
+        """Returns whether the server has reported a disconnect."""
+        return self._inbox.has_left
+
+    async def poll(self) -> None:
+        """Brings `has_left` up to date."""
+        await self._inbox.poll()
+
+    def _awaits_continue(self) -> bool:
+        """Returns whether a read would invite the customer to send a body that nobody has asked for."""
+        return not self._inbox.has_read and any(name == b"expect" for name, _ in self._scope.get("headers", ()))
+
+    async def _respond(self, status: int) -> None:
+        self.has_failed = status >= 400
+        free = []
+        for bill in self.bills:
+            is_timeout = self._is_outermost and self.has_failed and bill.is_running
+            bill.is_running = False
+            counted = FAILED if is_timeout and bill.is_free(FAILED) else status
+            if bill.is_free(counted):
+                free.append(bill.respond(counted))
+        if not free:
+            return
+        try:
+            if not self._awaits_continue():
+                await self.poll()
+        finally:
+            await _finish_all(free)
+
+    async def fail(self, bills: list[Bill], error: BaseException | None) -> None:
+        """Reports a failure to `bills`."""
+        if isinstance(error, GeneratorExit) or not any(bill.is_free(FAILED) for bill in bills):
+            return
+        try:
+            if isinstance(error, asyncio.CancelledError) or not self._awaits_continue():
+                await self.poll()
+        finally:
+            await _finish_all([bill.fail(error) for bill in bills])
+
+    async def send(self, message: Message) -> None:
+        kind = message["type"]
+        if self._start is None and (status := message.get("status") or HANDSHAKE_STATUSES.get(kind)):
+            # Headers may be any iterable, and are read more than once.
+            self._start = message = (
+                {**message, "headers": list(message["headers"])} if message.get("headers") else message
+            )
+            await self._respond(status)
+            if kind in HANDSHAKE_STATUSES or status in (204, 304) or self._scope.get("method") == "HEAD":
+                _keep(self.bills)
+        elif kind in _FILES or (kind in _BODIES and message.get("body")):
+            _keep(self.bills)
+        if kind in _BODIES and not message.get("more_body"):
+            self._is_whole = True
+            self._inbox.is_complete |= self._is_outermost
+            # Starlette's BaseHTTPMiddleware ends a failed stream like this, and raises its exception afterward.
+            if not (self.bills and "more_body" in message and self._start and _is_stream(self._start)):
+                _keep(self.bills)
+        try:
+            await self._send(message)
+        except OSError:
+            self._inbox.has_left |= self._is_outermost
+            raise
+
+    async def run(self, work: Awaitable[None]) -> None:
+        """Awaits `work`, and ends the bills that are then still open."""
+        try:
+            await work
+        except BaseException as error:
+            self.has_failed = True
+            await self.fail(self.bills, error)
+            raise
+        else:
+            if self.bills and not self._is_whole:
+                await self.fail(self.bills, None)
+        finally:
+            _keep(self.bills)
+            if self._is_outermost:
+                self._inbox.close()
+
+
+def _is_stream(start: Message) -> bool:
+    return all(name.lower() != b"content-length" for name, _ in start.get("headers") or ())
+
+
+def _keep(bills: list[Bill]) -> None:
+    while bills:
+        bills.pop().keep()
+
+
+async def _finish_all(endings: list[Steps[None]]) -> None:
+    """Runs each ending, even if the wait for an earlier one is canceled."""
+    if endings:
+        try:
+            await finish_steps(endings[0])
+        finally:
+            await _finish_all(endings[1:])
+
+
+async def watch(app: App, scope: Scope, receive: Receive, send: Send) -> None:
+    """Runs `app` within an `Exchange`."""
+    if scope["type"] not in ("http", "websocket"):
+        return await app(scope, receive, send)
+    exchange = Exchange(scope, receive, send)
+    await exchange.run(app(scope, exchange.receive, exchange.send))
