@@ -62,6 +62,7 @@ pub use policy::{ChangeTime, PlanChange, ScheduledChange, Subscription};
 pub use policy::{InvalidRevision, NextPlan, PlanSync, Revision};
 pub use policy::{PolicyDef, PolicyDefs, PolicyProblems, Portion, SettingValue};
 pub use ring::{HashRange, Ring, RingError};
+pub use shard::billing::books::{KeyBooks, ResetTotal};
 pub use shard::billing::credits::{CreditLot, KeyCredits};
 pub use shard::billing::erase::{Erased, ErasedPolicy};
 pub use shard::billing::listing::{Cursor, Page, WindowUsage};

@@ -23,6 +23,44 @@ struct Open {
     model: quorate_law::Charge,
 }
 
+/// The latest rows of a key's exports, each as its part of `spent` + `debt` − `from_credits`.
+#[derive(Default)]
+struct KeptBooks {
+    rows: BTreeMap<String, i64>,
+    at: Stamp,
+    closing: usize,
+}
+
+impl KeptBooks {
+    fn add_and_check(&mut self, books: &KeyBooks) {
+        let mut open = books.debt as i64;
+        for lot in &books.credits.lots {
+            self.rows.insert(format!("lot {} {:?} {}", lot.id, lot.added_at, lot.units), lot.spent() as i64);
+        }
+        for total in &books.totals {
+            if total.has_ended {
+                self.rows.insert(format!("total {:?} {:?}", total.start, total.end), -(total.from_credits as i64));
+            } else {
+                open -= total.from_credits as i64;
+            }
+        }
+        for reset in &books.resets {
+            self.rows.insert(format!("reset {:?} {}", reset.end, reset.number), -(reset.from_credits as i64));
+        }
+        self.rows.insert("open".into(), open);
+        let difference: i64 = self.rows.values().sum();
+        // The shortest `keep_usage` lists a final total for one day, and a key without it lists three.
+        let is_late = books.at.0 - self.at.0 >= DAY || (self.closing >= 3 && books.at > self.at);
+        if is_late {
+            *self.rows.entry("never exported".into()).or_default() -= difference;
+        } else {
+            assert_eq!(difference, 0, "the kept exports do not add up: {:?}", self.rows);
+        }
+        self.at = books.at;
+        self.closing = books.totals.iter().filter(|total| total.is_closing).count();
+    }
+}
+
 struct Customer {
     random: Random,
     now: i64,
@@ -43,6 +81,7 @@ struct Customer {
     /// The number in the newest ID of a lot.
     newest_lot: u64,
     open: Vec<Open>,
+    kept: [KeptBooks; 2],
     /// The rare cases that the history has reached.
     cases: Vec<&'static str>,
     trace: Vec<String>,
@@ -87,6 +126,7 @@ impl Customer {
             is_synced: false,
             newest_lot: 3,
             open,
+            kept: Default::default(),
             cases,
             trace: vec![text],
         }
@@ -107,6 +147,16 @@ impl Customer {
         self.subject.shard().key_credits(Stamp(self.now), self.policies[i].id, fingerprint(i, 0), &key_text(0)).unwrap()
     }
 
+    fn export(&mut self) {
+        for (policy, kept) in self.policies.iter().zip(&mut self.kept) {
+            let page = self.subject.shard().books(Stamp(self.now), policy.id, Cursor::default(), 9);
+            // Below version 7, a lot has no time that tells it from another with its ID, and nodes refuse the export.
+            if self.subject.shard().version() >= ShardVersion::PARTIAL_VOIDS {
+                page.items.iter().for_each(|books| kept.add_and_check(books));
+            }
+        }
+    }
+
     fn is_version_7(&self) -> bool {
         self.subject.shard().version() >= ShardVersion::PARTIAL_VOIDS
     }
@@ -114,7 +164,9 @@ impl Customer {
     fn step(&mut self) {
         let i = usize::from(self.random.one_in(4));
         let (policy, key) = (self.policies[i].id, fingerprint(i, 0));
+        self.export();
         self.advance(i);
+        self.export();
         self.compare(i);
         match self.random.up_to(51) {
             0..=13 => self.check(i),
@@ -364,6 +416,7 @@ impl Customer {
             self.erased[i] += held.balance + gone;
             self.cases.extend((held.balance != 0).then_some("erased balance"));
             self.meters[i].erase();
+            self.kept[i] = KeptBooks::default();
         }
         self.subscriber = Subscriber::new(&key_text(0));
         self.first_id += 9;

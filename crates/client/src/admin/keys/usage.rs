@@ -77,32 +77,18 @@ pub struct KeyUsage {
 
 impl KeyUsage {
     fn from_wire(wire: v1::WindowUsage) -> KeyUsage {
-        let v1::WindowUsage {
-            key,
-            plan,
-            start_us,
-            end_us,
-            used,
-            from_credits,
-            owed,
-            limit,
-            ended,
-            closing,
-            incomplete,
-        } = wire;
-        let plan = Some(plan).filter(|plan| !plan.is_empty());
         KeyUsage {
-            key,
-            plan,
-            start: Stamp(start_us),
-            end: Stamp(end_us),
-            used,
-            from_credits,
-            owed,
-            limit,
-            ended,
-            closing,
-            incomplete,
+            key: wire.key,
+            plan: Some(wire.plan).filter(|plan| !plan.is_empty()),
+            start: Stamp(wire.start_us),
+            end: Stamp(wire.end_us),
+            used: wire.used,
+            from_credits: wire.from_credits,
+            owed: wire.owed,
+            limit: wire.limit,
+            ended: wire.ended,
+            closing: wire.closing,
+            incomplete: wire.incomplete,
         }
     }
 }

@@ -216,6 +216,12 @@ impl Wallet {
         self.drawn.saturating_add(self.running.owed)
     }
 
+    /// Returns the same as [`spent`](Self::spent), for a closed total.
+    pub(crate) fn spent_by(&self, account: &Account) -> u64 {
+        let draws = self.lots.iter().flat_map(|lot| &lot.draws).filter(|draw| draw.account == account.number);
+        draws.map(|draw| draw.units).fold(account.owed, u64::saturating_add)
+    }
+
     fn accounts(&self) -> impl Iterator<Item = &Account> {
         self.closed.iter().map(|closed| &closed.account).chain([&self.running])
     }

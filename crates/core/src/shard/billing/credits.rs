@@ -47,7 +47,7 @@ pub struct CreditLot {
 }
 
 /// The rows of a page that one listed lot counts as, because its ID may be long.
-const ROWS_PER_LOT: usize = 4;
+pub(super) const ROWS_PER_LOT: usize = 4;
 
 impl CreditLot {
     /// Returns the units that the key has used.
@@ -55,7 +55,7 @@ impl CreditLot {
         self.units.saturating_sub(self.left).saturating_sub(self.lost)
     }
 
-    fn all(wallet: &Wallet, t: Stamp) -> Vec<CreditLot> {
+    pub(super) fn all(wallet: &Wallet, t: Stamp) -> Vec<CreditLot> {
         wallet.lots.iter().map(|lot| CreditLot::new(lot, t)).collect()
     }
 

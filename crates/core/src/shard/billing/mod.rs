@@ -4,9 +4,10 @@
 //!   `plan_codec` index and encode them.
 //! - `plans` and `plan_sync` assign keys, and `preview` says what an assignment would do.
 //! - `recording` starts a key's usage record, `credits` adds and describes its lots, and `erase` removes the key.
-//! - `listing` lists assignments and totals, a page at a time.
+//! - `listing` lists assignments and totals, a page at a time, and `books` each key's lots with its totals.
 
 pub(crate) mod assignments;
+pub(crate) mod books;
 pub(crate) mod credits;
 pub(crate) mod erase;
 pub(crate) mod listing;

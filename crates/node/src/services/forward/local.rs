@@ -54,6 +54,7 @@ impl Forwarder {
             Call::Credit(request) => leader()?.change_credits(&request).await,
             Call::KeyCredits(request) => leader()?.get_credits(&request).await,
             Call::Balances(request) => leader()?.list_credits(&request).await,
+            Call::Export(request) => leader()?.export_credits(&request).await,
             Call::Unblock(request) => leader()?.unblock(&request).await,
             Call::Erase(request) => Box::pin(leader()?.erase(&request)).await,
             Call::Swept(hash) => leader()?.ensure_swept(hash),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_core::{Assign, Cursor, Fingerprint, KeyStatus, PolicyDef, PolicyId, RingSecret, Shard, ShardCommand};
-use quorate_core::{Stamp, TableSecret, WindowUsage};
+use quorate_core::{KeyBooks, ResetTotal, Stamp, TableSecret, WindowUsage};
 
 use crate::convert::{Malformed, assignment_to_wire, key_report_to_wire, override_from_wire, override_to_wire};
 use crate::convert::{selects_usage, subscription_to_wire};
@@ -121,6 +121,23 @@ impl ShardView<'_> {
         let page = list(self.shard, self.now, policy, start(cursor), max);
         let selected = page.items.into_iter().filter(|key| request.below.is_none_or(|below| key.balance < below));
         to_page(selected.map(v1::KeyCredits::from), page.next)
+    }
+
+    /// Lists the books of all recorded keys.
+    pub fn books(&self, policy: &PolicyDef, cursor: &[u8], max: usize) -> Page<v1::KeyBooks> {
+        let page = self.shard.books(self.now, policy.id, start(cursor), max);
+        to_page(page.items.into_iter().map(|books| books_to_wire(books, policy)), page.next)
+    }
+}
+
+fn books_to_wire(KeyBooks { credits, at, debt, totals, resets, .. }: KeyBooks, policy: &PolicyDef) -> v1::KeyBooks {
+    let reset = |ResetTotal { number, end, from_credits, .. }| v1::ResetTotal { number, end_us: end.0, from_credits };
+    v1::KeyBooks {
+        credits: Some(credits.into()),
+        at_us: at.0,
+        debt,
+        totals: totals.iter().map(|total| usage_to_wire(total, policy)).collect(),
+        resets: resets.into_iter().map(reset).collect(),
     }
 }
 
