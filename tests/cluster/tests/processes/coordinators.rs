@@ -1,7 +1,8 @@
-//! One table of checks on several shards, which the client's coordinator and the node's must decide alike.
+//! One table of checks on several shards, which the coordinators of the client, the node and the fake must decide alike.
 
 use std::time::Duration;
 
+use quorate_client::testing::FakeCluster;
 use quorate_client::{CheckSpec, Client, ErrorKind, limit};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::{apply, yearly};
@@ -32,10 +33,12 @@ enum Coordinator {
     Client,
     Node,
     NodeWithKey,
+    /// The fake cluster, which coordinates the calls that have a request ID.
+    Fake,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_coordinators_charge_all_limits_or_none() {
+async fn all_coordinators_charge_all_limits_or_none() {
     let cluster = Cluster::start(1);
     let policies = [
         yearly("ten", 10),
@@ -49,10 +52,12 @@ async fn both_coordinators_charge_all_limits_or_none() {
     let builder = Client::builder().endpoints(cluster.endpoints()).deadline(deadline);
     let node = builder.limits().unwrap().deadline(deadline);
     let client = builder.connect().await.unwrap();
+    let fake = FakeCluster::builder().toml(&policies.concat()).shards(3).build().unwrap().connect().await.unwrap();
 
     for (number, (limits, verdict)) in CASES.iter().enumerate() {
         let mut reports = Vec::new();
-        for coordinator in [Coordinator::Client, Coordinator::Node, Coordinator::NodeWithKey] {
+        for coordinator in [Coordinator::Client, Coordinator::Node, Coordinator::NodeWithKey, Coordinator::Fake] {
+            let client = if matches!(coordinator, Coordinator::Fake) { &fake } else { &client };
             let key = |shard| {
                 let mut keys = (0..).map(|attempt| format!("{number}-{coordinator:?}-{attempt}"));
                 keys.find(|key| client.shard_of(key).unwrap().0 == shard).unwrap()
@@ -61,6 +66,7 @@ async fn both_coordinators_charge_all_limits_or_none() {
                 limits.iter().map(|&(policy, shard, cost, _)| limit(policy, key(shard)).cost(cost)).collect();
             let decided = match coordinator {
                 Coordinator::Client => client.check_all(all).await,
+                Coordinator::Fake => client.check_all(all).request_id("order").await,
                 Coordinator::Node => node.clone().without_generated_keys().check(all).await.map(|it| it.decision),
                 Coordinator::NodeWithKey => node.check(all).await.map(|it| it.decision),
             };
@@ -70,8 +76,12 @@ async fn both_coordinators_charge_all_limits_or_none() {
                 "{coordinator:?}: {limits:?}"
             );
             for &(policy, shard, _, used) in *limits {
-                let peeked = node.check(CheckSpec::from(limit(policy, key(shard)).cost(0)).peek()).await.unwrap();
-                let found: u64 = peeked.decision.limits.iter().map(|it| it.limit - it.remaining).sum();
+                let peek = CheckSpec::from(limit(policy, key(shard)).cost(0)).peek();
+                let peeked = match coordinator {
+                    Coordinator::Fake => client.peek(policy, key(shard)).cost(0).await.unwrap(),
+                    _ => node.check(peek).await.unwrap().decision,
+                };
+                let found: u64 = peeked.limits.iter().map(|it| it.limit - it.remaining).sum();
                 assert_eq!(found, used, "{coordinator:?}: {policy} on shard {shard} of {limits:?}");
             }
             let reported = decided.iter().flat_map(|decision| decision.limits.iter());

@@ -11,7 +11,7 @@ use quorate_proto::v1::batched_call::Method;
 use quorate_proto::v1::handle_contents::Kind;
 use tonic::Status;
 
-use super::corrections::Correction;
+use super::corrections::{Corrected, Correction};
 use super::records::{Identity, Stored};
 use super::{Reply, invalid, mismatch, respond};
 use crate::dispatch::unary::{to_spec, to_wire};
@@ -25,8 +25,7 @@ pub(super) struct Charged {
     /// The time to live, if it is a reservation.
     pub(super) ttl: Option<Micros>,
     pub(super) parts: Vec<Part>,
-    /// The refund or settlement, and the number of limits that it changed.
-    pub(super) corrected: Option<(Correction, u32)>,
+    pub(super) corrected: Option<Corrected>,
     /// Whether the first release of the permits found any.
     pub(super) released: Option<bool>,
     /// The attempts that hold the grant, or `None` if it is pinned.
@@ -186,7 +185,7 @@ impl ClusterState {
             self.decide(shard, packer).map(|(receipt, decision)| charged.parts.push(Part { orders, receipt, decision }))
         });
         if outcome.is_err() || !charged.is_granted() {
-            self.correct(&charged, &Correction::Refund)?;
+            self.correct(&charged, Correction::Refund)?;
         }
         outcome.map(|()| charged)
     }

@@ -31,6 +31,16 @@ pub(super) enum Correction {
     Settle(Vec<Cost>),
 }
 
+/// The result of a grant's correction.
+#[derive(Clone)]
+pub(super) struct Corrected {
+    correction: Correction,
+    /// The number of limits that it changed.
+    changed: u32,
+    /// The units that stay charged under each limit of the decision.
+    left: Vec<u64>,
+}
+
 impl ClusterState {
     /// Returns a handle for the grant at `index`. Every repeat gets the same one.
     pub(super) fn issue(&mut self, kind: Kind, index: usize, listed: Vec<ListedLimit>) -> v1::Handle {
@@ -70,20 +80,13 @@ impl ClusterState {
         if !charged.is_granted() || !charged.decided().iter().any(|limit| limit.answer.charged) {
             return None;
         }
-        let correction = charged.corrected.as_ref().map(|(correction, _)| correction);
-        let cause = match correction {
-            Some(Correction::Refund) => Cause::Refunded,
-            Some(Correction::Settle(_)) => Cause::Settled,
-            None if self.clock.stamp() >= charged.parts[0].receipt.stamp.saturating_add(charged.ttl?) => Cause::Expired,
-            None => return None,
+        let (cause, left) = match &charged.corrected {
+            Some(Corrected { correction: Correction::Refund, left, .. }) => (Cause::Refunded, left.clone()),
+            Some(Corrected { left, .. }) => (Cause::Settled, left.clone()),
+            None if self.clock.stamp() < charged.parts[0].receipt.stamp.saturating_add(charged.ttl?) => return None,
+            None => (Cause::Expired, charged.decided().iter().map(Decided::units).collect()),
         };
-        let stays = |(at, limit): (usize, &Decided<'_>)| match correction {
-            _ if !limit.answer.charged => 0,
-            Some(Correction::Refund) => 0,
-            Some(Correction::Settle(amounts)) if !limit.request.fixed => amounts[at].get(),
-            _ => limit.request.cost(),
-        };
-        Some(v1::Ended { cause: cause.into(), charged: charged.decided().iter().enumerate().map(stays).collect() })
+        Some(v1::Ended { cause: cause.into(), charged: left })
     }
 
     pub(super) fn refund(&mut self, call: &v1::HandleRequest) -> Reply {
@@ -149,30 +152,36 @@ impl ClusterState {
     /// Corrects the grant at `index` once. Fails if it has been corrected in another way.
     pub(super) fn spend(&mut self, index: usize, correction: Correction) -> Reply {
         let charged = self.records.charges[index].clone();
-        let changed = match &charged.corrected {
-            Some((first, changed)) if *first == correction => *changed,
+        let is_settlement = correction != Correction::Refund;
+        let corrected = match &charged.corrected {
+            Some(first) if first.correction == correction => first.clone(),
             Some(_) => return Err(refused(trailers::HANDLE_SPENT, reasons::HANDLE_SPENT)),
-            None if charged.is_granted() => self.correct(&charged, &correction)?,
-            None => 0,
+            None if charged.is_granted() => self.correct(&charged, correction)?,
+            None => Corrected { correction, changed: 0, left: Vec::new() },
         };
-        let allowance = if correction == Correction::Refund { None } else { self.tightest(&charged) };
-        self.records.charges[index].corrected = Some((correction, changed));
+        let allowance = if is_settlement { self.tightest(&charged) } else { None };
+        let changed = self.records.charges[index].corrected.insert(corrected).changed;
         Ok(respond(&v1::CorrectionResponse { changed, allowance }, charged.corrected.is_some()))
     }
 
-    /// Corrects each limit that was charged, and returns how many changed.
-    pub(super) fn correct(&mut self, charged: &Charged, correction: &Correction) -> Result<u32, Status> {
-        let mut changed = 0;
+    /// Corrects each limit that was charged.
+    pub(super) fn correct(&mut self, charged: &Charged, correction: Correction) -> Result<Corrected, Status> {
+        let (mut changed, mut left) = (0, Vec::from_iter(charged.decided().iter().map(Decided::units)));
         for (at, limit) in charged.decided().iter().enumerate().filter(|(_, limit)| limit.answer.charged) {
-            let command = match (correction, charged.ttl) {
-                (Correction::Settle(_), _) if limit.request.fixed => continue,
-                (Correction::Settle(amounts), Some(ttl)) => limit.settlement(ttl, amounts[at]),
-                (Correction::Refund, Some(ttl)) if !limit.request.fixed => limit.settlement(ttl, Cost::ZERO),
-                _ => limit.refund(),
+            let actual = match &correction {
+                Correction::Settle(_) if limit.request.fixed => continue,
+                Correction::Settle(amounts) => amounts[at],
+                Correction::Refund => Cost::ZERO,
             };
-            changed += u32::from(self.change(limit, command)?);
+            let ttl = charged.ttl.filter(|_| !limit.request.fixed);
+            let is_changed = self.change(limit, ttl.map_or(limit.refund(), |ttl| limit.settlement(ttl, actual)))?;
+            changed += u32::from(is_changed);
+            // A recorded total that is final, or was reset, keeps the charge.
+            if is_changed || self.policies.get(limit.answer.policy).is_none_or(|policy| !policy.record_usage) {
+                left[at] = actual.get();
+            }
         }
-        Ok(changed)
+        Ok(Corrected { correction, changed, left })
     }
 
     /// Executes a command on one limit, and returns whether that changed.
@@ -191,6 +200,10 @@ impl ClusterState {
 }
 
 impl Decided<'_> {
+    fn units(&self) -> u64 {
+        if self.answer.charged { self.request.cost() } else { 0 }
+    }
+
     fn charge(&self) -> Charge {
         Charge { policy: self.answer.policy, key: self.key, cost: self.answer.cost, mark: self.answer.mark }
     }

@@ -1,4 +1,4 @@
-//! Tests the client against stored answers that only an outage leaves behind.
+//! Tests the client against stored answers that only an outage or a late refund leaves behind.
 
 use std::time::Duration;
 
@@ -32,4 +32,17 @@ async fn waiting_call_stays_with_an_incomplete_denial_and_then_gives_it_up() {
     cluster.nodes.lock().records.charges.last_mut().unwrap().parts.push(part);
     assert!(acquire("order".into()).await);
     assert_eq!(cluster.remaining("p", &other), Some(0));
+}
+
+#[tokio::test]
+async fn repeat_is_not_charged_again_after_a_refund_that_a_final_total_has_ignored() {
+    let policy = "[[policy]]\nname = 'p'\nalgorithm = 'fixed_window'\nlimit = 9\nwindow = '1s'\nrecord_usage = true";
+    let cluster = FakeCluster::from_toml(policy).unwrap();
+    let client = cluster.connect().await.unwrap();
+    let check = || client.check("p", "k").cost(4).request_id(RequestId::new("order").charge_if_refunded());
+    let grant = check().await.unwrap();
+    cluster.advance(2 * SECOND);
+    assert_eq!(client.refund(grant).await.unwrap(), 0);
+    assert_eq!(check().await.unwrap().ended.unwrap().charged, [4]);
+    assert_eq!(cluster.recorded_usage("p", "k").unwrap().iter().map(|total| total.used).sum::<u64>(), 4);
 }
