@@ -343,7 +343,10 @@ export interface AddCreditsOptions extends LotOptions {
 }
 
 export interface VoidCreditsOptions extends LotOptions {
-  /** Takes back only this many of the lot's units, in all: the largest number received counts. Needs cluster version 7. */
+  /**
+   * Takes back only this many of the lot's units, in all: the largest number received counts. Needs cluster version 7.
+   * To void the whole lot, leave the member out: `units: undefined` is a `TypeError`.
+   */
   units?: number | undefined;
 }
 
@@ -508,6 +511,10 @@ export class QuorateError extends Error {
   readonly mayHaveCharged: boolean;
   /** Whether the cluster gave no answer. Respond with 503, not 429. */
   readonly isUnavailable: boolean;
+  /** 422 in an error of middleware, if the request's ID has come before with other limits or costs. */
+  readonly status?: number;
+  /** The same as `status`. */
+  readonly statusCode?: number;
 }
 
 /** A client of the gateway's HTTP API. It retries only if that cannot charge twice. */
@@ -656,14 +663,23 @@ export interface MiddlewareOptions<Request, Checker = Client> extends Middleware
   limits?: undefined;
   /**
    * Returns the request's ID, if it has one. A repeat is not charged, so the handler must check the decision's `replayed`. A repeat
-   * is decided anew if its grant was refunded, or its denial's `Retry-After` has passed.
+   * is decided anew if its grant was refunded, or its denial's `Retry-After` has passed. A request whose customer has left before
+   * the handler starts is given up, and so is a repeat that ends with a status of 400 or above.
    */
   requestId?: ((request: Request) => string | null | undefined | Promise<string | null | undefined>) | undefined;
   /** How long a repeat of `requestId` is recognized. The default is 600,000. */
   requestTtlMs?: number | undefined;
   /** Whether a refused request's late grant is refunded. The default is `"gateway"`; see `CheckOptions`. */
   refundIfLate?: boolean | "gateway" | undefined;
+  /**
+   * The statuses whose requests are refunded. A response that the application destroys before its first chunk counts as 500, and
+   * a refused upgrade as 403. A hang-up during the handler refunds nothing. The client needs the method `refund`.
+   */
+  refundOn?: RefundOn | undefined;
 }
+
+/** A list of statuses, or a function of the status that is not `async`. */
+export type RefundOn = readonly number[] | ((status: number) => boolean);
 
 export interface SeveralLimitsOptions<Request, Checker = Client> extends Omit<MiddlewareOptions<Request, Checker>, "policy" | "limits"> {
   policy?: undefined;
@@ -674,7 +690,12 @@ export interface SeveralLimitsOptions<Request, Checker = Client> extends Omit<Mi
 /** The calls that middleware makes: `check` for one limit, and `checkAll` for several. A unit test can pass its own. */
 export type CheckingClient = Pick<Client, "check" | "checkAll">;
 
-export type RequestLimiterOptions<Request> = MiddlewareOptions<Request, CheckingClient> | SeveralLimitsOptions<Request, CheckingClient>;
+/** Middleware calls `refund`, with the decision, only if it has `refundOn`. */
+export type RefundingClient = CheckingClient & Partial<Pick<Client, "refund">>;
+
+export type RequestLimiterOptions<Request> =
+  | MiddlewareOptions<Request, CheckingClient | RefundingClient>
+  | SeveralLimitsOptions<Request, CheckingClient | RefundingClient>;
 
 /** A request that may proceed. */
 export interface Admitted {
@@ -688,7 +709,7 @@ export interface Admitted {
 /** The response to a request that may not proceed. */
 export interface Rejected {
   allowed: false;
-  /** 429 for a denial, 400 for a missing key, and 503 for an outage. */
+  /** 429 for a denial, 400 for a missing key, 503 for an outage, and 499 if the request has ended during its check or delay. */
   status: number;
   headers: Record<string, string>;
   /** Problem details, as JSON. */
@@ -703,7 +724,10 @@ export interface HeaderSource {
   getHeader(name: string): unknown;
 }
 
-/** Checks a request, and under a leaky bucket waits for its turn. It only reads `response`. */
+/**
+ * Checks a request, and under a leaky bucket waits for its turn. It sets nothing on `response`. To see the status, as `refundOn` and
+ * a failed repeat need, it must get a response of `node:http` or `node:http2`, or Fastify's reply.
+ */
 export type RequestLimiter<Request> = (request: Request, response?: HeaderSource) => Promise<Admission>;
 
 /** Returns the check of `expressMiddleware`, for another framework's hook. It rejects with the errors that would go to `next`. */

@@ -2,32 +2,37 @@
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
-const { watchReplay } = require("./charge.js");
+const { Ending, nodeResponse, parseRefundOn } = require("./ending.js");
 const { QuorateError } = require("./error.js");
 const { stackedHeaders } = require("./headers.js");
 const { addressKey, bounded, sentRequestId } = require("./keys.js");
 const { LateKeys } = require("./late-keys.js");
-const { FROM_MIDDLEWARE, flag, only } = require("./options.js");
+const { FROM_MIDDLEWARE, REFUNDED_LATER, flag, only } = require("./options.js");
 const { sleep } = require("./time.js");
 const { visitOf } = require("./visits.js");
 const { warn } = require("./warn.js");
 
 /** @typedef {Record<string, unknown>} Problem */
+/** @typedef {Api.Rejected | (Api.Admitted & { ending?: Ending })} Admission Its `ending` must be passed to `mayStart`. */
 /**
  * @template Request
  * @typedef {object} Admitter
  * @property {(request: Request, response?: Api.HeaderSource) => Promise<Api.Limit[] | Api.Rejected>} select
  *   Returns the limits that apply to a request.
- * @property {(request: Request, response: Api.HeaderSource | undefined, limits: Api.Limit[]) => Promise<Api.Admission>} decide
- * @property {Api.RequestLimiter<Request>} admit Does both, and records that in the request's visit.
+ * @property {(request: Request, response: Api.HeaderSource | undefined, limits: Api.Limit[]) => Promise<Admission>} decide
+ * @property {(request: Request, response?: Api.HeaderSource) => Promise<Admission>} admit
+ *   Does both, and records that in the request's visit.
  * @property {boolean} choosesPolicy Whether a function chooses a policy.
  */
 
 const RULE = ["policy", "key", "cost", "skip"];
-const OPTIONS = ["client", "limits", "requestId", "requestTtlMs", "refundIfLate"];
+const OPTIONS = ["client", "limits", "requestId", "requestTtlMs", "refundIfLate", "refundOn"];
 const NO_ADDRESS =
   'requests without a client address get 400; on a Unix socket, set "trust proxy" to the number of proxies, ' +
   "and if the framework has no request.ip, pass a key function";
+const NO_RESPONSE =
+  "refundOn needs the response of node:http or node:http2, or Fastify's reply, as the second argument; " +
+  "without one, call client.refund(admission.decision) yourself; nothing was charged";
 
 /**
  * @param {Problem} problem
@@ -41,7 +46,7 @@ function rejected(problem, limitHeaders) {
   return { allowed: false, status: Number(problem.status), headers, body: JSON.stringify(problem) };
 }
 
-/** @type {Record<"noKey" | "aboveMax" | "outage", (policies: string[]) => Problem>} */
+/** @type {Record<"noKey" | "aboveMax" | "outage" | "ended", (policies: string[]) => Problem>} */
 const PROBLEMS = {
   noKey: (policies) => ({
     status: 400,
@@ -61,6 +66,12 @@ const PROBLEMS = {
     detail: "the rate limit for this request could not be checked; try again a little later",
     policies,
     retry_after_seconds: 1,
+  }),
+  ended: (policies) => ({
+    status: 499,
+    title: "Client Closed Request",
+    detail: "the request was closed or answered before its handler could start",
+    policies,
   }),
 };
 
@@ -108,15 +119,16 @@ function admitter(factory, settings, otherOptions = []) {
   // One ID for all requests would serve all but the first for free.
   if (requestId !== undefined && typeof requestId !== "function") throw new TypeError("requestId must be a function of the request");
   if (requestTtlMs !== undefined && !requestId) throw new TypeError("requestTtlMs needs a requestId");
+  const refundOn = parseRefundOn(settings);
+  const terms = { client, refundOn, refundsIfLate: refundIfLate !== false };
   const lateKeys = new LateKeys(settings);
 
   /**
    * @param {Request} request
-   * @param {Api.Limit[]} limits
-   * @returns {Promise<Api.Decision>}
+   * @returns {Promise<Api.CheckOptions>}
    */
-  async function check(request, limits) {
-    /** @type {Api.CheckOptions & { [FROM_MIDDLEWARE]?: true }} */
+  async function checkOptions(request) {
+    /** @type {Api.CheckOptions & { [FROM_MIDDLEWARE]?: true, [REFUNDED_LATER]?: true }} */
     const options = { refundIfLate };
     const id = (await requestId?.(request)) ?? "";
     if (id !== "") {
@@ -124,7 +136,18 @@ function admitter(factory, settings, otherOptions = []) {
       options.requestTtlMs = requestTtlMs;
       options.chargeIfRefunded = true;
       options[FROM_MIDDLEWARE] = true;
+    } else if (refundOn) {
+      options[REFUNDED_LATER] = true;
     }
+    return options;
+  }
+
+  /**
+   * @param {Api.Limit[]} limits
+   * @param {Api.CheckOptions} options
+   * @returns {Promise<Api.Decision>}
+   */
+  function check(limits, options) {
     const [{ policy, key, cost }] = limits;
     return limits.length === 1 ? client.check(policy, key, { cost, ...options }) : client.checkAll(limits, options);
   }
@@ -163,23 +186,36 @@ function admitter(factory, settings, otherOptions = []) {
   /** @type {Admitter<Request>["decide"]} */
   async function decide(request, response, limits) {
     const names = limits.map((one) => one.policy);
+    /** @type {Api.CheckOptions} */
+    let options;
     let decision;
     try {
-      decision = await check(request, limits);
+      options = requestId || refundOn ? await checkOptions(request) : { refundIfLate };
+      decision = await check(limits, options);
     } catch (error) {
       if (!(error instanceof QuorateError)) throw error;
       if (error.code === "cost_above_max") return rejected(PROBLEMS.aboveMax(names));
       if (error.isUnavailable || ["full", "queue_full"].includes(error.code)) return rejected(PROBLEMS.outage(names));
+      // Express and Fastify read either member, and NestJS only the second.
+      if (error.code === "idempotency_key_reused") Object.assign(error, { status: 422, statusCode: 422 });
       throw error;
     }
     const headers = stackedHeaders(decision, response);
-    if (decision.allowed && decision.replayed) watchReplay(decision, /** @type {object | undefined} */ (response));
+    if (decision.allowed && (refundOn || options.requestId !== undefined)) {
+      const ending = new Ending(terms, decision, request, response);
+      // Without a response, one object may stand for many requests.
+      const endings = nodeResponse(response) ? (visitOf(request).endings ??= []) : [];
+      if (decision.replayed) for (const earlier of endings) ending.follow(earlier);
+      endings.push(ending);
+      return { allowed: true, headers, decision, ending };
+    }
     if (decision.allowed) return { allowed: true, headers, decision };
     return { ...rejected(decision.problem ?? PROBLEMS.outage(names), headers), decision };
   }
 
   /** @type {Admitter<Request>["admit"]} */
   async function admit(request, response) {
+    if (refundOn && !nodeResponse(response)) throw new TypeError(NO_RESPONSE);
     const visit = visitOf(request);
     visit.isSeen = true;
     const limits = await select(request, response);
@@ -189,11 +225,40 @@ function admitter(factory, settings, otherOptions = []) {
     if (visit.isAnswered) return rejected(PROBLEMS.outage(limits.map((one) => one.policy)));
     visit.limits.push(...limits);
     const admission = await decide(request, response, limits);
-    if (!admission.allowed) visit.refusal = admission;
+    if (admission.allowed) return admission;
+    visit.refusal = admission;
+    // No status will reach the earlier limiters.
+    for (const earlier of visit.endings ?? []) if (earlier.hasLeft) earlier.cancel();
     return admission;
   }
 
   return { select, decide, admit, choosesPolicy: rules.some((rule) => typeof rule.policy === "function") };
+}
+
+/**
+ * Returns whether the customer still waits for a response. If not, every limiter that the request has passed gives its grant back.
+ * @param {unknown} request
+ * @param {Ending} ending
+ * @returns {boolean}
+ */
+function isAwaited(request, ending) {
+  if (!ending.isTooLate) return true;
+  void ending.giveBack();
+  for (const earlier of visitOf(request).endings ?? []) earlier.cancel();
+  return false;
+}
+
+/**
+ * Waits for the turn of a grant, and hands its request to the handler unless that has ended meanwhile.
+ * @param {unknown} request
+ * @param {Ending} ending
+ * @returns {Promise<boolean>}
+ */
+async function mayStart(request, ending) {
+  await ending.delay();
+  if (!isAwaited(request, ending)) return false;
+  ending.start();
+  return true;
 }
 
 /** @type {typeof Api.requestLimiter} */
@@ -204,9 +269,13 @@ function requestLimiter(settings) {
       throw new TypeError("the second argument must be a response with getHeader, or be left out; nothing was charged");
     }
     const admission = await admit(request, response);
+    if (admission.allowed && admission.ending) {
+      const { ending, ...admitted } = admission;
+      return (await mayStart(request, ending)) ? admitted : rejected(PROBLEMS.ended(visitOf(request).limits.map((one) => one.policy)));
+    }
     if (admission.allowed && admission.decision?.delayMs) await sleep(admission.decision.delayMs);
     return admission;
   };
 }
 
-module.exports = { admitter, failure, requestLimiter };
+module.exports = { admitter, failure, isAwaited, mayStart, requestLimiter };

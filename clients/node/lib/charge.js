@@ -5,6 +5,8 @@
 /** @import { Identity } from "./identity.js" */
 /** @import { Answer } from "./transport.js" */
 
+const { proxyStatuses } = require("./error.js");
+
 /**
  * @typedef {object} Charge It is safe to send again.
  * @property {string} route
@@ -26,15 +28,17 @@ const NO_GIVE_UPS = ["not_found", "unsupported", "protocol"];
 const servedReplays = new WeakSet();
 
 /**
- * Adds `replay` to `servedReplays` once its response has succeeded, and the handler's listeners have run.
- * @param {Api.Decision} replay
- * @param {Partial<import("node:http").ServerResponse> | undefined} response
- * @returns {void}
+ * For a replay, the grants that its own request got from earlier limiters. If one is of the same check, the request holds it twice.
+ * @type {WeakMap<Api.Decision, Api.Decision[]>}
  */
-function watchReplay(replay, response) {
-  response?.once?.("close", () => {
-    if (response.writableFinished && Number(response.statusCode) < 400) globalThis.setImmediate(() => servedReplays.add(replay));
-  });
+const earlierGrants = new WeakMap();
+
+/**
+ * @param {Charge} charge
+ * @returns {string}
+ */
+function chargeName({ body, identity }) {
+  return JSON.stringify([body.limits[0]?.key, identity.text]);
 }
 
 /**
@@ -57,12 +61,22 @@ function giveUpBody({ route, body, identity }) {
 }
 
 /**
+ * Returns whether a call has failed in a way that an outage can explain, such as a proxy's 500.
+ * @param {any} error
+ * @returns {boolean}
+ */
+function mayBeOutage(error) {
+  const status = proxyStatuses.get(error) ?? 0;
+  return error?.isUnavailable === true || (status >= 500 && status !== 501);
+}
+
+/**
  * Returns whether the error of a give-up means that only a refund can undo the charge.
  * @param {any} error
  * @returns {boolean}
  */
 function lacksGiveUps(error) {
-  return NO_GIVE_UPS.includes(error?.code);
+  return NO_GIVE_UPS.includes(error?.code) && !mayBeOutage(error);
 }
 
 /**
@@ -87,4 +101,4 @@ function mayLackRollback({ body, identity }, { allowed, degraded, limits }) {
   return names.size > 1 && (limits.length < names.size || limits.some((one) => one.charged));
 }
 
-module.exports = { giveUpBody, isInDoubt, lacksGiveUps, mayLackRollback, refundBody, servedReplays, watchReplay };
+module.exports = { chargeName, earlierGrants, giveUpBody, isInDoubt, lacksGiveUps, mayBeOutage, mayLackRollback, refundBody, servedReplays };

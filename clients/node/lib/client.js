@@ -5,7 +5,7 @@
 /** @import { Answer, Call } from "./transport.js" */
 
 const { amountsBody, blockDuration, keyText, limitBody, lotId, overrideBody, reservedBody, single, unlessFalse } = require("./bodies.js");
-const { giveUpBody, lacksGiveUps, refundBody, servedReplays } = require("./charge.js");
+const { chargeName, earlierGrants, giveUpBody, lacksGiveUps, mayBeOutage, refundBody, servedReplays } = require("./charge.js");
 const { Decider } = require("./decider.js");
 const { QuorateError } = require("./error.js");
 const { Identity } = require("./identity.js");
@@ -117,10 +117,14 @@ class Client {
     if (grant.allowed === false) return 0;
     const charge = this.#decider.charges.get(grant);
     if (charge?.isMiddleware && !servedReplays.has(grant)) {
-      const changed = await this.#giveUp(charge, options);
-      if (changed !== undefined) return changed;
+      const twin = earlierGrants.get(grant)?.findLast((one) => {
+        const earlier = this.#decider.charges.get(one);
+        return earlier && chargeName(earlier) === chargeName(charge);
+      });
+      const [changed, byTwin] = await Promise.all([this.#giveUp(charge, grant, options), twin ? this.refund(twin, options) : 0]);
+      if (changed !== undefined) return Math.max(changed, byTwin);
       // A refund would end the grant of the request that was served before.
-      if (grant.replayed) return 0;
+      if (grant.replayed) return byTwin;
     }
     const body = charge && refundBody(charge);
     if (!body) throw new TypeError("there is no handle, and this client has not returned the decision for a call with a requestId");
@@ -135,17 +139,20 @@ class Client {
 
   /**
    * @param {Charge} charge
+   * @param {Api.Decision} grant
    * @param {Api.CallOptions} options
    * @returns {Promise<number | undefined>} The number of limits that changed, unless only a refund can undo the charge.
    */
-  async #giveUp(charge, options) {
+  async #giveUp(charge, grant, options) {
     if (charge.identity.numberTookEffect === false) return undefined;
     try {
-      return (await this.#complete("give-up", giveUpBody(charge), options)).changed;
+      const { changed } = await this.#complete("give-up", giveUpBody(charge), options);
+      this.#decider.refunds.route.reset();
+      return changed;
     } catch (error) {
       if (lacksGiveUps(error)) return undefined;
       // A handler cannot wait out an outage.
-      if (options.signal?.aborted || (error instanceof QuorateError && error.isUnavailable)) void this.#decider.refunds.undo(charge);
+      if (options.signal?.aborted || mayBeOutage(error)) void this[ABANDON](grant);
       throw error;
     }
   }
@@ -153,11 +160,12 @@ class Client {
   /**
    * Undoes the check of `grant` in the background, if it has an identity.
    * @param {Api.Decision} grant It will not be served.
-   * @returns {void}
+   * @returns {Promise<void> | undefined} Undefined without an identity. It never rejects.
    */
   [ABANDON](grant) {
     const charge = this.#decider.charges.get(grant);
-    if (charge && !charge.identity.isDropped) void this.#decider.refunds.undo(charge, grant.degraded ? undefined : grant);
+    if (!charge || charge.identity.isDropped) return undefined;
+    return this.#decider.refunds.undo(charge, grant.degraded ? undefined : grant);
   }
 
   /** @type {Api.Client["takePermit"]} */
@@ -326,9 +334,10 @@ class Client {
   async voidCredits(policy, key, options) {
     const id = lotId(options);
     const { units } = only(options, ["id", "units"], CALL);
-    // JSON would turn NaN into null, which voids the whole lot.
-    if (units !== undefined && !Number.isSafeInteger(units)) {
-      throw new TypeError("units must be a whole number; leave it out to void the whole lot");
+    // JSON would drop an amount that is missing by mistake, and so void the whole lot.
+    if ("units" in options && !Number.isSafeInteger(units)) {
+      const given = typeof units === "number" || units === undefined || units === null ? units : `of type ${typeof units}`;
+      throw new TypeError(`units must be a whole number, but is ${given}; leave it out to void the whole lot`);
     }
     return this.#changeCredits("credits/void", { policy, key: keyText(key), id, units }, options);
   }

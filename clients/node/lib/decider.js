@@ -10,7 +10,7 @@ const { isInDoubt, mayLackRollback } = require("./charge.js");
 const { QuorateError } = require("./error.js");
 const { fallBack, outageChoice, parseFallback } = require("./fallback.js");
 const { Identity, REFUND_IF_LATE } = require("./identity.js");
-const { FROM_MIDDLEWARE, flag } = require("./options.js");
+const { FROM_MIDDLEWARE, REFUNDED_LATER, flag } = require("./options.js");
 const { Refunds } = require("./refunds.js");
 const { decision } = require("./results.js");
 const { within } = require("./time.js");
@@ -84,8 +84,10 @@ class Decider {
     const isPlain = !options.refundable && !Identity.isIn(options);
     const isServedInOutage = (options.onUnavailable ?? this.#onUnavailable) === "allow";
     const headers = refundIfLate && !isServedInOutage ? REFUND_IF_LATE : undefined;
+    // Such a check gets an ID and not a handle, as a refundable check has no fallback.
+    const isRefundedLater = REFUNDED_LATER in options;
     // An identity would keep a plain check from using leases, cached denials and early grants.
-    if (isPlain && (!refundIfLate || (isLeftToGateway && isServedInOutage))) {
+    if (isPlain && !isRefundedLater && (!refundIfLate || (isLeftToGateway && isServedInOutage))) {
       return this.decide({ route: "check", body }, body.limits, options);
     }
     const isMiddleware = FROM_MIDDLEWARE in options;
@@ -94,7 +96,8 @@ class Decider {
     if (isMiddleware) supersedes = ["refunded", "lapsed"];
     else if (chargeIfRefunded) supersedes = ["refunded"];
     else if (refundIfLate) supersedes = [];
-    let identity = this.identity(options, { isOptional: isPlain, isDeferred: isPlain && isLeftToGateway, supersedes });
+    const isDeferred = isPlain && isLeftToGateway && !isRefundedLater;
+    let identity = this.identity(options, { isOptional: isPlain, isDeferred, isRefundedLater, supersedes });
     while (identity.position <= MAX_SUCCESSORS + 1) {
       // A gateway that ignores the number could refund a grant on which a repeat passes, unless that has `chargeIfRefunded`.
       const charge = { route: "check", body, identity, headers: chargeIfRefunded ? headers : undefined, isMiddleware };

@@ -25,4 +25,10 @@ class QuorateError extends Error {
  */
 const fromGateway = new WeakSet();
 
-module.exports = { QuorateError, fromGateway };
+/**
+ * The status behind each error of a call that something other than a gateway has answered.
+ * @type {WeakMap<Api.QuorateError, number>}
+ */
+const proxyStatuses = new WeakMap();
+
+module.exports = { QuorateError, fromGateway, proxyStatuses };

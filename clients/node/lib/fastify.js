@@ -3,7 +3,6 @@
 /** @import * as Api from "../types.d.ts" */
 /** @import { Framework } from "./middleware.js" */
 
-const { watchReplay } = require("./charge.js");
 const { middleware } = require("./middleware.js");
 
 /** @type {Framework} */
@@ -19,9 +18,8 @@ const FASTIFY = {
     // Fastify adds a charset to the content type of a string, which would tell this refusal from that of `ifUnchecked`.
     reply.code(status).send(new TextEncoder().encode(body));
   },
-  expose(request, reply, grant) {
+  expose(request, _, grant) {
     request.quorate = grant;
-    if (grant.replayed) watchReplay(grant, reply.raw);
   },
 };
 

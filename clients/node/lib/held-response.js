@@ -1,9 +1,11 @@
-// Holds back a response of `node:http` when it starts, so that it can still be replaced.
+// Holds back a response of `node:http` when it starts, so that it can still be replaced, or can follow its refund.
 //
 // Invariant: to the application, a held response looks sent. Frameworks test that before they run the next handler, so a
 // request that authentication has refused would otherwise go on.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
+
+const { errorText, warn } = require("./warn.js");
 
 const SENDING_METHODS = ["writeHead", "flushHeaders", "write", "end"];
 const HEADER_METHODS = ["setHeader", "appendHeader", "removeHeader"];
@@ -146,6 +148,17 @@ class HeldResponse {
     response.writeHead = this.#methods.writeHead;
     this.#send(() => this.#methods.end.call(response, body));
     for (const { name, args } of this.#calls.splice(0)) this.#hold(name, args);
+  }
+
+  /**
+   * Closes the connection after `release` or `replace` has thrown, as no handler of the application can catch that.
+   * @param {object} client
+   * @param {unknown} error
+   * @returns {void}
+   */
+  fail(client, error) {
+    warn(client, "bad response", `the application's response cannot be sent, so its connection is closed: ${errorText(error)}`);
+    this.#response.destroy();
   }
 
   /** @param {() => void} action */

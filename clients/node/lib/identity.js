@@ -33,6 +33,7 @@ const CONCLUSIVE = ["idempotency_key_reused", "full", "cost_above_max", "unknown
  * @typedef {object} Purpose
  * @property {boolean} [isOptional] Whether the call goes on without an identity if the cluster takes no request ID.
  * @property {boolean} [isDeferred] Whether the first attempt has no identity, and asks the gateway to refund a late grant.
+ * @property {boolean} [isRefundedLater] Whether an optional ID must also outlast the work that follows the call.
  * @property {number} [waitMs] How long the call may wait. Its answers are kept that much longer.
  * @property {Superseded[]} [supersedes] If present, a call with the application's request ID gets an attempt number.
  */
@@ -66,7 +67,7 @@ class Identity {
    * @param {Purpose} [purpose]
    */
   constructor(shared, { requestId, requestTtlMs, retry = false, idempotencyKey }, purpose = {}) {
-    const { isOptional = false, isDeferred = false, waitMs, supersedes } = purpose;
+    const { isOptional = false, isDeferred = false, isRefundedLater = false, waitMs, supersedes } = purpose;
     const key = idempotencyKey ?? undefined;
     if (typeof retry !== "boolean") throw new TypeError(`retry must be a boolean, not ${typeof retry}`);
     if (requestId === undefined) {
@@ -90,7 +91,7 @@ class Identity {
     this.#isKey = this.isGenerated ? performance.now() < shared.usesKeysUntil : key !== undefined;
     this.#isOptional = isOptional;
     this.isDeferred = isDeferred;
-    this.#ttlMs = isOptional ? OPTIONAL_TTL_MS : requestTtlMs;
+    this.#ttlMs = isOptional && !isRefundedLater ? OPTIONAL_TTL_MS : requestTtlMs;
     if (waitMs) this.#ttlMs = Math.min((requestTtlMs ?? DEFAULT_TTL_MS) + waitMs, LONGEST_TTL_MS);
     this.#keepsDenial = retry || shared.proxyRetries || (this.isGenerated && shared.keepDenials && !isOptional);
     this.#hasUnseenAttempt = retry;

@@ -2,7 +2,7 @@
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
-const { admitter } = require("./admission.js");
+const { admitter, isAwaited, mayStart } = require("./admission.js");
 const { ABANDON } = require("./client.js");
 const { flag } = require("./options.js");
 const { sleep } = require("./time.js");
@@ -34,15 +34,30 @@ function limiter(factory, settings, framework, otherOptions) {
   if (flag(/** @type {Api.UncheckedOption} */ (settings), "ifUnchecked", false)) {
     // A repeat is not charged, so all guesses with one ID would count once.
     if (settings.requestId) throw new TypeError("ifUnchecked excludes requestId; give that to the limiter after authentication");
+    if (settings.refundOn) throw new TypeError("ifUnchecked excludes refundOn; give that to the limiter after authentication");
     return uncheckedLimiter(steps, framework, client);
   }
-  const undoesGrants = settings.refundIfLate !== false;
+  const undoesGrants = settings.refundIfLate !== false || settings.refundOn !== undefined;
+
+  /**
+   * Ends a request whose handler will not run. The server does not close the half-closed socket of an upgrade.
+   * @param {import("./ending.js").Ending} ending
+   * @param {unknown} response
+   * @returns {false}
+   */
+  function drop(ending, response) {
+    const raw = framework.raw(response);
+    if (ending.hasLeft && !raw.writableEnded) raw.destroy?.();
+    return false;
+  }
 
   return async (request, response) => {
     const admission = await steps.admit(request, response);
     const { decision } = admission;
     // An error would make the framework close the connection, and lose the answer that is held back.
     if (!admission.allowed && visitOf(request).isAnswered) return false;
+    const ending = admission.allowed ? admission.ending : undefined;
+    if (ending && !isAwaited(request, ending)) return drop(ending, response);
     try {
       framework.setHeaders(response, admission.headers);
       if (!admission.allowed) {
@@ -53,9 +68,11 @@ function limiter(factory, settings, framework, otherOptions) {
       if (decision) framework.expose(request, response, decision);
     } catch (error) {
       // Setting a header fails if other middleware has answered meanwhile, as after a timeout. The handler then never runs.
-      if (undoesGrants && admission.allowed && decision) client[ABANDON]?.(decision);
+      if (undoesGrants && ending) void ending.giveBack();
+      else if (undoesGrants && admission.allowed && decision) client[ABANDON]?.(decision);
       throw error;
     }
+    if (ending) return (await mayStart(request, ending)) || drop(ending, response);
     if (decision?.delayMs) await sleep(decision.delayMs);
     return true;
   };

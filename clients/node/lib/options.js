@@ -18,6 +18,8 @@ const UNSCHEDULE = [...NAMED, "asOf"];
 const CHANGE = [...UNSCHEDULE, "at", "endPeriod"];
 /** Marks the options of a check that middleware makes under the application's request ID. */
 const FROM_MIDDLEWARE = Symbol("fromMiddleware");
+/** Marks the options of a check that middleware may refund after its handler, and that has no request ID. */
+const REFUNDED_LATER = Symbol("refundedLater");
 
 /**
  * Returns `options`. Throws unless it is an object, and each of its members is in one of `lists`.
@@ -50,4 +52,4 @@ function flag(options, name, otherwise) {
   return value;
 }
 
-module.exports = { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, FROM_MIDDLEWARE, KEYED, NAMED, OVERRIDE, PEEK, RESERVE, UNSCHEDULE, flag, only };
+module.exports = { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, FROM_MIDDLEWARE, KEYED, NAMED, OVERRIDE, PEEK, REFUNDED_LATER, RESERVE, UNSCHEDULE, flag, only };

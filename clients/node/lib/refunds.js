@@ -1,7 +1,7 @@
 // Gives back the charges of calls whose callers got no grant: they were canceled, or the answer came too late.
 //
 // A call with an attempt number gives up, and the cluster decides whether that ends the grant. Other calls are refunded, as are
-// all calls if the gateway or the cluster takes no give-ups.
+// all calls if the gateway or the cluster takes no give-ups, or a proxy does not forward them.
 //
 // Invariant: only a call's own grant is refunded. Under the application's ID a replay may be the grant of another call, which
 // was served, so only an answer that is no replay proves ownership. Until such a refund has ended, it holds back this client's
@@ -12,27 +12,25 @@
 /** @import { Answer, Call, Transport } from "./transport.js" */
 
 const { tookEffect } = require("./attempt-number.js");
-const { giveUpBody, isInDoubt, lacksGiveUps, refundBody } = require("./charge.js");
-const { QuorateError } = require("./error.js");
+const { chargeName, giveUpBody, isInDoubt, lacksGiveUps, mayBeOutage, refundBody } = require("./charge.js");
+const { QuorateError, fromGateway } = require("./error.js");
+const { GiveUpRoute } = require("./give-up-route.js");
 const { decision } = require("./results.js");
 const { Semaphore } = require("./semaphore.js");
 const { Stop } = require("./stop.js");
-const { within } = require("./time.js");
+const { sleep, within } = require("./time.js");
 const { OPERATION_TIMEOUT_MS } = require("./transport.js");
 const { warn } = require("./warn.js");
 
 const REFUND_TIMEOUT_MS = 30_000;
+/** The first test of the route follows a give-up's first timeout, and a peek. */
+const FIRST_TEST_WITHIN_MS = 2 * OPERATION_TIMEOUT_MS;
+/** The pause after an error that the transport does not retry. */
+const RETRY_PAUSE_MS = 1000;
+const NO_ROUTE = "give-ups fail while peeks are answered, so orders are refunded by their IDs, even if a repeat was served; forward /v1/give-up in your proxy";
 const MAX_PENDING = 4096;
 /** Leaves most connections to the calls that somebody waits for. */
 const MAX_IN_FLIGHT = 16;
-
-/**
- * @param {Charge} charge
- * @returns {string}
- */
-function chargeName({ body, identity }) {
-  return JSON.stringify([body.limits[0]?.key, identity.text]);
-}
 
 /**
  * @param {Charge} charge
@@ -67,6 +65,7 @@ class Refunds {
   /** @param {Transport} transport */
   constructor(transport) {
     this.#transport = transport;
+    this.route = new GiveUpRoute(transport);
   }
 
   /** @param {boolean} areTaken Whether the latest answer has shown that the gateway and the cluster take give-ups. */
@@ -144,8 +143,10 @@ class Refunds {
    */
   async #giveUpOrRefund(charge, grant, until) {
     const fallback = this.#fallback;
-    const undone = this.#giveUp(charge, until).then(async (isGivenUp) => {
-      if (!isGivenUp) await this.#holdRepeats(charge, this.#refund(charge, grant, until));
+    const undone = this.#giveUp(charge, grant, until).then(async (isGivenUp) => {
+      if (isGivenUp) return;
+      const refundUntil = Math.max(until, performance.now() + OPERATION_TIMEOUT_MS);
+      await this.#holdRepeats(charge, this.#refund(charge, grant, refundUntil));
     });
     if (!fallback.aborted) {
       // A refund may still follow, but only of a grant that is the call's own.
@@ -157,21 +158,55 @@ class Refunds {
 
   /**
    * @param {Charge} charge
+   * @param {Api.Decision | undefined} grant
    * @param {number} until
-   * @returns {Promise<boolean>} False if the gateway or the cluster takes no give-ups.
+   * @returns {Promise<boolean>} False if the gateway, the cluster or a proxy takes no give-ups.
    */
-  async #giveUp(charge, until) {
+  async #giveUp(charge, grant, until) {
     const ignored = new AbortController();
     void lateAnswers(charge).then((answers) => answers.some((answer) => tookEffect(answer) === false) && ignored.abort());
     try {
-      await this.#send({ route: "give-up", body: giveUpBody(charge), signal: ignored.signal }, until);
+      const call = { route: "give-up", body: giveUpBody(charge), signal: ignored.signal };
+      if (!(await this.#sendGiveUp(call, charge, grant, until))) {
+        warn(this, "no give-ups", NO_ROUTE);
+        return false;
+      }
     } catch (error) {
       if (!lacksGiveUps(error) && !ignored.signal.aborted) throw error;
       this.recordGiveUps(false);
       return false;
     }
+    this.route.reset();
     this.recordGiveUps(true);
     return true;
+  }
+
+  /**
+   * Repeats a give-up, and tests its route after each failure if a refund could replace it.
+   * @param {Omit<Call, "timeoutMs">} call
+   * @param {Charge} charge
+   * @param {Api.Decision | undefined} grant
+   * @param {number} until
+   * @returns {Promise<boolean>} False if the route has been missing throughout.
+   */
+  async #sendGiveUp(call, charge, grant, until) {
+    const startedAt = performance.now();
+    const mayRefund = grant ? !grant.replayed : Boolean(charge.late?.length);
+    for (;;) {
+      try {
+        await this.#send(call, until, 1);
+        return true;
+      } catch (/** @type {any} */ error) {
+        if (!mayBeOutage(error)) throw error;
+        if (fromGateway.has(error)) this.route.reset();
+        else if (mayRefund && (await this.route.test(call, charge))) return true;
+        const now = performance.now();
+        const isOver = now >= until;
+        if (mayRefund && this.route.isMissingSince(isOver ? startedAt + FIRST_TEST_WITHIN_MS : now - REFUND_TIMEOUT_MS)) return false;
+        if (isOver) throw error;
+        if (!error.isUnavailable) await sleep(RETRY_PAUSE_MS);
+      }
+    }
   }
 
   /**
@@ -212,16 +247,17 @@ class Refunds {
   /**
    * @param {Omit<Call, "timeoutMs">} call
    * @param {number} until
+   * @param {number} [maxRounds] Each lasts up to the timeout of an operation.
    * @returns {Promise<Answer>}
    */
-  async #send(call, until) {
+  async #send(call, until, maxRounds = Infinity) {
     const leftMs = () => until - performance.now();
-    while (leftMs() > 0 && (await this.#inFlight.acquire(leftMs, { signal: call.signal }))) {
+    for (let round = 1; leftMs() > 0 && (await this.#inFlight.acquire(leftMs, { signal: call.signal })); round++) {
       try {
         const timeoutMs = Math.max(1, Math.min(OPERATION_TIMEOUT_MS, leftMs()));
         return await this.#transport.send({ ...call, timeoutMs, isRepeatable: true, isUrgent: true });
       } catch (error) {
-        if (!(error instanceof QuorateError && error.isUnavailable)) throw error;
+        if (!(error instanceof QuorateError && error.isUnavailable) || round === maxRounds) throw error;
       } finally {
         this.#inFlight.release();
       }

@@ -333,4 +333,4 @@ class Transport {
   }
 }
 
-module.exports = { OPERATION_TIMEOUT_MS, Transport };
+module.exports = { OPERATION_TIMEOUT_MS, Transport, limitsOf };

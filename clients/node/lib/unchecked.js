@@ -127,8 +127,7 @@ function uncheckedLimiter({ select, decide, choosesPolicy }, framework, client) 
       else precedesRefusals = true;
     }
     const earlierHeaders = response.getHeaders();
-    const raw = framework.raw(response);
-    const held = new HeldResponse(raw, (status) => {
+    const held = new HeldResponse(framework.raw(response), (status) => {
       const verdict = judge(request, response, limits, status);
       return verdict && (() => void finish(verdict()));
     });
@@ -139,8 +138,7 @@ function uncheckedLimiter({ select, decide, choosesPolicy }, framework, client) 
         if (admission.allowed) held.release(admission.headers);
         else held.replace(admission, earlierHeaders);
       } catch (error) {
-        warn(client, "bad response", `the application's response cannot be sent, so its connection is closed: ${errorText(error)}`);
-        raw.destroy();
+        held.fail(client, error);
       }
     }
     return true;

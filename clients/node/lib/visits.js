@@ -1,6 +1,7 @@
 // What the limiters have done with each request, so that they charge it once between them.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
+/** @import { Ending } from "./ending.js" */
 
 /**
  * @typedef {object} Visit
@@ -8,6 +9,7 @@
  * @property {boolean} isAnswered Whether a limiter with `ifUnchecked` has begun its check, as the response has started.
  * @property {Api.Limit[]} limits The limits that have been checked.
  * @property {Api.Rejected} [refusal]
+ * @property {Ending[]} [endings] The grants whose bills depend on how the request ends.
  */
 
 /**

@@ -296,10 +296,30 @@ test("credits are added once, spent, voided and owed", async () => {
   assert.deepEqual(await collect(client.listCredits("wallet", { below: -2 })), []);
 });
 
+test("an amount or a time that JSON cannot hold is refused, and does not become a default", async () => {
+  const { handle } = await client.reserve("wallet", "careless", { cost: 0 });
+  for (const call of [
+    () => client.addCredits("wallet", "careless", undefined, { id: "pack" }),
+    () => client.addCredits("wallet", "careless", 5, { id: "pack", expires: new Date(NaN) }),
+    () => client.adjust("wallet", "careless", undefined),
+    () => client.adjust("wallet", "careless", NaN),
+    () => client.check("wallet", "careless", { cost: NaN }),
+    () => client.settle(handle, undefined),
+    () => client.settle(handle, [undefined]),
+    () => client.assignPlan("careless", undefined),
+    () => client.unassignPlan("careless", { at: new Date(NaN) }),
+    () => client.setOverride("wallet", "careless", { limit: 5, ttlMs: NaN }),
+  ]) {
+    await assert.rejects(call, { code: "malformed", mayHaveCharged: false }, `${call}`);
+  }
+});
+
 test("a partial void shows in the lots, and a negative adjustment says what it gave back", async () => {
   await client.addCredits("wallet", "refunded", 100, { id: "pack" });
   assert.equal((await client.voidCredits("wallet", "refunded", { id: "pack", units: 40 })).balance, 60);
-  await assert.rejects(client.voidCredits("wallet", "refunded", { id: "pack", units: NaN }), TypeError);
+  for (const units of [NaN, undefined, null, "40"]) {
+    await assert.rejects(client.voidCredits("wallet", "refunded", { id: "pack", units }), { name: "TypeError", message: /leave it out/ });
+  }
   await client.adjust("wallet", "refunded", 70);
   assert.equal((await client.usage("wallet", "refunded"))[0].owed, 10);
   assert.equal((await client.adjust("wallet", "refunded", -99)).givenBack, 70);

@@ -3,7 +3,7 @@
 /** @import { Identity } from "../identity.js" */
 /** @import { Stop } from "../stop.js" */
 
-const { QuorateError, fromGateway } = require("../error.js");
+const { QuorateError, fromGateway, proxyStatuses } = require("../error.js");
 
 /** A load balancer sends these if it reaches no gateway. */
 const PROXY_OUTAGES = [502, 503, 504];
@@ -68,7 +68,9 @@ function read(url, status, headers, body) {
   }
   if ((status === 200 && body instanceof Object) || (status === 429 && body?.allowed === false)) return { body, headers };
   const code = PROXY_OUTAGES.includes(status) ? "unavailable" : "protocol";
-  return new QuorateError(code, `${url} answered ${status}, but not as a gateway does`, { mayHaveCharged: true });
+  const error = new QuorateError(code, `${url} answered ${status}, but not as a gateway does`, { mayHaveCharged: true });
+  proxyStatuses.set(error, status);
+  return error;
 }
 
 /**
