@@ -33,6 +33,8 @@ pub enum Code {
     Unhealthy = 9,
     /// The cluster accepted the operation and is still working on it, but `--wait` or the call's timeout expired.
     Unfinished = 10,
+    /// `credits reconcile` found a customer whose books do not add up.
+    Unbalanced = 11,
 }
 
 /// The list of exit codes that `--help` prints.
@@ -48,7 +50,8 @@ Exit codes:
   7  conflict: a concurrent change, a node of another cluster, or a shard would lose its quorum
   8  denied: the check, peek or reservation was denied
   9  unhealthy: cluster status or cluster health found a problem
- 10  unfinished: the wait timed out, and the operation continues in the background";
+ 10  unfinished: the wait timed out, and the operation continues in the background
+ 11  unbalanced: credits reconcile found books that do not add up";
 
 /// A failed command's exit code and message.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -124,7 +124,7 @@ fn json(row: &impl Serialize) -> Result<String, Failure> {
 }
 
 /// Formats one record. Control characters are escaped, because the output may go to a terminal.
-fn csv_line<'a>(fields: impl Iterator<Item = &'a str>) -> String {
+pub(crate) fn csv_line<'a>(fields: impl Iterator<Item = &'a str>) -> String {
     let quoted = |field| match escape::line(field) {
         field if field.contains([',', ';', '"']) || field.trim() != field => {
             format!("\"{}\"", field.replace('"', "\"\"")).into()

@@ -20,9 +20,9 @@ pub enum Format {
     Table,
     /// One JSON document on a single line; field names include their units.
     Json,
-    /// One JSON object per line; only for `backtest`, `usage`, `credits get`, `credits ls` and `plan members`.
+    /// One JSON object per line; only for `backtest`, `usage`, `plan members` and the listings of `credits`.
     Jsonl,
-    /// Comma-separated values with a header; only for `usage`, `credits get`, `credits ls` and `plan members`.
+    /// Comma-separated values with a header; only for `usage`, `plan members` and the listings of `credits`.
     Csv,
 }
 
@@ -53,8 +53,8 @@ pub fn show(format: Format, view: &impl View) -> Result<(), Failure> {
 /// Returns the error for a command that has no output in `format`.
 pub(crate) fn unsupported(format: Format) -> Failure {
     Failure::usage(match format {
-        Format::Csv => "only usage, credits get, credits ls and plan members support --output csv; use table or json",
-        _ => "only backtest, usage, credits get, credits ls and plan members support --output jsonl; use table or json",
+        Format::Csv => "only usage, plan members and the listings of credits support --output csv; use table or json",
+        _ => "only backtest, usage, plan members and the listings of credits support --output jsonl; use table or json",
     })
 }
 

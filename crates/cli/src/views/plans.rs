@@ -64,7 +64,7 @@ fn plan_and_anchor(assignment: Option<&Assignment>) -> (Option<String>, Option<S
 }
 
 /// Formats an instant in RFC 3339.
-pub(super) fn time(at: Stamp) -> String {
+pub(crate) fn time(at: Stamp) -> String {
     jiff::Timestamp::from_microsecond(at.0).unwrap_or(jiff::Timestamp::MAX).to_string()
 }
 

@@ -1,6 +1,7 @@
 //! A bookkeeper reconciles the credits of many customers from the exports alone.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryFutureExt as _, stream};
@@ -18,7 +19,7 @@ const POLICY: &str = r#"policy = [
     { name = "quota", algorithm = "fixed_window", limit = 10, window = "15d", record_usage = true, credits = true },
 ]"#;
 const CUSTOMERS: u64 = 1_000;
-/// Two periods end before the IDs of the first lots are dropped, so one export at the end suffices.
+/// Two periods end before the IDs of the first lots are dropped, so one listing after them has all.
 const PERIOD_SECONDS: i64 = 15 * 86_400;
 
 /// The units that one customer has bought, and has been served.
@@ -63,15 +64,24 @@ fn tool(cluster: &Cluster, line: &str) -> String {
     output.stdout
 }
 
-/// Runs an export, and returns the sums of `columns` for each key.
+/// Keeps an export as the next file in `directory`, in each format in turn.
+fn keep_export(cluster: &Cluster, directory: &Path, files: &mut Vec<String>) {
+    let format = ["csv", "jsonl", "json"][files.len() % 3];
+    let path = directory.join(files.len().to_string());
+    std::fs::write(&path, tool(cluster, &format!("credits export quota -o {format}"))).expect("a file can be written");
+    files.push(path.display().to_string());
+}
+
+/// Runs a listing, and returns the sums of `columns` for each key.
 fn sums<const N: usize>(cluster: &Cluster, line: &str, columns: [&str; N]) -> BTreeMap<String, [u64; N]> {
     let csv = tool(cluster, &format!("{line} -o csv"));
     let mut rows = csv.lines().map(|row| Vec::from_iter(row.split(',')));
     let header = rows.next().expect("an export has a header");
     let places = columns.map(|name| header.iter().position(|column| *column == name).expect(name));
+    let key = header.iter().position(|column| *column == "key").expect("each row has a key");
     let mut sums = BTreeMap::new();
     for row in rows {
-        let sum = sums.entry(row[0].to_owned()).or_insert([0; N]);
+        let sum = sums.entry(row[key].to_owned()).or_insert([0; N]);
         sum.iter_mut().zip(places).for_each(|(sum, at)| *sum += row[at].parse::<u64>().expect("a number"));
     }
     sums
@@ -97,6 +107,8 @@ async fn exports_account_for_every_purchase_across_periods_a_split_and_killed_le
     let limits = Client::builder().endpoints(cluster.endpoints()).limits().expect("the endpoints are valid");
     let limits = limits.deadline(Duration::from_secs(60));
     let mut books = vec![Books::default(); CUSTOMERS as usize];
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let mut files = Vec::new();
     for period in 0..2 {
         let victim = leader(&admin, &cluster).await;
         let lives = stream::iter(0..CUSTOMERS).map(|customer| Box::pin(live(&admin, &limits, customer, period)));
@@ -106,6 +118,11 @@ async fn exports_account_for_every_purchase_across_periods_a_split_and_killed_le
             books[customer].used += new.used;
             if customer == 400 {
                 cluster.kill(victim);
+            }
+            // Other customers' calls are in flight.
+            if customer == 700 {
+                keep_export(&cluster, directory.path(), &mut files);
+                tool(&cluster, &format!("credits reconcile {}", files.join(" ")));
             }
         }
         cluster.restart_with(victim, Fault::Clock(period as i64 * PERIOD_SECONDS));
@@ -119,7 +136,7 @@ async fn exports_account_for_every_purchase_across_periods_a_split_and_killed_le
 
     let lots = sums(&cluster, "credits ls quota --lots", ["spent", "lost", "left"]);
     let usage = sums(&cluster, "usage ls quota --ended --owed", ["used", "from_credits", "owed"]);
-    for (customer, expected) in books.into_iter().enumerate() {
+    for (customer, expected) in books.iter().copied().enumerate() {
         let key = format!("c{customer}");
         let ([spent, lost, left], [used, from_credits, owed]) =
             (lots[&key], usage.get(&key).copied().unwrap_or_default());
@@ -127,4 +144,26 @@ async fn exports_account_for_every_purchase_across_periods_a_split_and_killed_le
     }
     let has = |sums: &BTreeMap<String, [u64; 3]>, at: usize| sums.values().any(|sum| sum[at] > 0);
     assert!((0..3).all(|at| has(&lots, at) && has(&usage, at)), "a column is never exercised");
+    keep_export(&cluster, directory.path(), &mut files);
+
+    // By now the cluster has forgotten the pack of c44, which is spent, and the totals that made its debt.
+    advance(&mut cluster, &admin, 75 * 86_400).await;
+    tool(&cluster, "credits void quota c44 --id pack-0");
+    assert!(!sums(&cluster, "credits ls quota --lots", ["units"]).contains_key("c44"), "a void is listed as a lot");
+    tool(&cluster, "credits add quota c44 100 --id pack-1");
+    tool(&cluster, "adjust quota c44 17");
+    tool(&cluster, "reset quota c44");
+    books[44].bought += 100;
+    keep_export(&cluster, directory.path(), &mut files);
+    files.reverse();
+    let columns = ["units", "used", "spent", "debt", "from_credits"];
+    let kept = sums(&cluster, &format!("credits reconcile --all {}", files.join(" ")), columns);
+    for (customer, expected) in books.into_iter().enumerate() {
+        let [bought, used, ..] = kept[&format!("c{customer}")];
+        assert_eq!(Books { bought, used }, expected, "c{customer}");
+    }
+    assert_eq!(kept["c44"], [144, 90, 77, 0, 77]);
+
+    let alone = run("quorate", ["credits", "reconcile", &files[0], "-o", "csv"]);
+    assert!(alone.code == 11 && alone.stdout.contains("\nquota,c44,100,33,0,67,0,7,0,26,"), "{alone:?}");
 }

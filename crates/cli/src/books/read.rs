@@ -1,0 +1,79 @@
+//! Reads a kept export, in any format that `credits export` writes for programs.
+
+use std::io;
+use std::path::Path;
+
+use csv::StringRecord;
+
+use super::ledger::{Ledger, LedgerError};
+use super::row::ExportRow;
+use crate::input::lines::{Line, Lines};
+use crate::input::names::quoted;
+use crate::input::source::Source;
+use crate::input::table::{RowKind, Table};
+use crate::listing::{Row as _, unguarded};
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReadError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("it is no output of `quorate credits export` as csv, json or jsonl")]
+    Format,
+    #[error("line {0} is no whole row of an export: {1}")]
+    Row(u64, String),
+    #[error("line {0}: {1}")]
+    Ledger(u64, LedgerError),
+}
+
+/// Adds the rows of the file at `path` to `ledger`.
+pub(super) fn read(path: &Path, ledger: &mut Ledger) -> Result<(), ReadError> {
+    let mut lines = Lines::of_listing(Source::open(path)?, ExportRow::NAME, u64::MAX)?;
+    let sample = lines.sample()?;
+    // An export of no keys has no line as JSON.
+    if sample.first().is_none_or(|line| line.text.trim_start().starts_with('{')) {
+        return read_json(&mut lines, ledger);
+    }
+    let table = Table::detect(sample, ExportRow::FIELDS).ok_or(ReadError::Format)?;
+    read_csv(&table, &mut lines, ledger)
+}
+
+fn read_json(lines: &mut Lines, ledger: &mut Ledger) -> Result<(), ReadError> {
+    let mut line = Line::default();
+    while lines.next_into(&mut line)? {
+        let row = serde_json::from_str(&line.text);
+        let row = row.map_err(|error| ReadError::Row(line.number, quoted(&error.to_string())))?;
+        ledger.add(row).map_err(|error| ReadError::Ledger(line.number, error))?;
+    }
+    Ok(())
+}
+
+fn read_csv(table: &Table, lines: &mut Lines, ledger: &mut Ledger) -> Result<(), ReadError> {
+    let places = ExportRow::FIELDS.iter().map(|name| table.column(name).map_err(|_| ReadError::Format));
+    let places: Vec<usize> = places.collect::<Result<_, _>>()?;
+    let header = StringRecord::from(ExportRow::FIELDS);
+    let mut skipped = None;
+    let mut rows = table.rows(lines, |line| skipped = Some(line.number))?;
+    if let Some(number) = skipped {
+        return Err(ReadError::Row(number, "it comes before the header".into()));
+    }
+    while let Some(kind) = rows.advance(|_| true)? {
+        let number = rows.record().number;
+        match kind {
+            RowKind::RepeatedHeader => continue,
+            RowKind::Cells if rows.width() == table.columns.len() => {}
+            _ => return Err(ReadError::Row(number, "its cells do not match the header".into())),
+        }
+        let cells: StringRecord = places.iter().map(|place| unguarded(rows.exact_cell(*place))).collect();
+        let row = cells.deserialize(Some(&header)).map_err(|error| ReadError::Row(number, bad_cell(&error, &cells)))?;
+        ledger.add(row).map_err(|error| ReadError::Ledger(number, error))?;
+    }
+    Ok(())
+}
+
+fn bad_cell(error: &csv::Error, cells: &StringRecord) -> String {
+    let csv::ErrorKind::Deserialize { err, .. } = error.kind() else { return quoted(&error.to_string()) };
+    match err.field().and_then(|at| ExportRow::FIELDS.get(at as usize).zip(cells.get(at as usize))) {
+        Some((name, text)) => format!("`{name}` cannot be {}", quoted(text)),
+        None => quoted(&err.to_string()),
+    }
+}

@@ -1,0 +1,92 @@
+//! Files through the reader and the ledger. `tests/cluster` has the exports of real nodes.
+
+use std::io::Write as _;
+
+use quorate_proto::v1;
+
+use super::ledger::Ledger;
+use super::read::read;
+use super::row::ExportRow;
+use crate::listing::{Row as _, csv_line};
+
+const DAY_US: i64 = 86_400_000_000;
+
+fn lot(id: &str, units: u64, left: u64, added_on: i64) -> v1::CreditLot {
+    v1::CreditLot { id: id.into(), units, left, added_at_us: Some(added_on * DAY_US), ..Default::default() }
+}
+
+fn total(end_on: i64, from_credits: u64, ended: bool) -> v1::WindowUsage {
+    let end_us = end_on * DAY_US;
+    v1::WindowUsage { end_us, used: from_credits, from_credits: Some(from_credits), ended, ..Default::default() }
+}
+
+fn export(key: &str, day: i64, lots: Vec<v1::CreditLot>, totals: Vec<v1::WindowUsage>, debt: u64) -> Vec<ExportRow> {
+    let credits = Some(v1::KeyCredits { key: key.into(), balance: 0, lots });
+    ExportRow::all("p", v1::KeyBooks { credits, at_us: day * DAY_US, debt, totals, resets: Vec::new() })
+}
+
+fn csv(rows: &[ExportRow]) -> String {
+    let lines = rows.iter().map(|row| csv_line(row.fields().iter().map(String::as_str)));
+    csv_line(ExportRow::FIELDS.iter().copied()) + &lines.collect::<String>()
+}
+
+/// Returns each key's sums as CSV, or the error.
+fn reconcile(files: &[String], max_bytes: usize) -> String {
+    let mut ledger = Ledger::new(max_bytes);
+    for text in files {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(text.as_bytes()).unwrap();
+        if let Err(error) = read(file.path(), &mut ledger) {
+            return error.to_string();
+        }
+    }
+    Vec::from_iter(ledger.into_sums().map(|sums| sums.fields().join(","))).join("\n")
+}
+
+#[test]
+fn late_void_and_reused_id_keep_the_purchase_in_any_order_of_files() {
+    let void = v1::CreditLot { id: "pack".into(), voided_at_us: Some(45 * DAY_US), ..Default::default() };
+    let mut files = [
+        csv(&export("a", 1, vec![lot("pack", 700, 100, 0)], vec![total(31, 600, false)], 0)),
+        csv(&export("a", 33, vec![lot("pack", 700, 0, 0)], vec![total(31, 1_000, true)], 300)),
+        csv(&export("a", 60, vec![void], Vec::new(), 300)),
+        csv(&export("a", 90, vec![lot("pack", 500, 150, 89)], vec![total(90, 20, false), total(120, 30, false)], 0)),
+    ];
+    for _ in 0..files.len() {
+        files.rotate_left(1);
+        assert_eq!(reconcile(&files, usize::MAX), "p,a,1200,1050,0,150,1050,1050,0,0,1970-04-01T00:00:00.000000Z");
+    }
+    files[1] = csv(&[]);
+    assert_eq!(reconcile(&files, usize::MAX), "p,a,1200,950,0,250,50,50,0,900,1970-04-01T00:00:00.000000Z");
+}
+
+#[test]
+fn every_format_names_the_same_things() {
+    for text in ["=1+1", "007", "a,\"b\"", " a ", "a\nb\\n", "'a", "é;\t", "true", "{", "key"] {
+        let rows = export(text, 1, vec![lot(text, 9, 4, 0)], vec![total(31, 5, false)], 0);
+        let lines = Vec::from_iter(rows.iter().map(|row| serde_json::to_string(row).unwrap()));
+        let json = format!("{{\"rows\":[{}]}}\n", lines.join(","));
+        let files = [csv(&rows).repeat(2), lines.join("\n"), json, "{\"rows\":[]}\n".into(), String::new()];
+        let expected = format!("p,{},9,5,0,4,5,5,0,0,1970-01-02T00:00:00.000000Z", crate::listing::guarded(text));
+        assert_eq!(reconcile(&files, usize::MAX), expected, "{text:?}");
+    }
+}
+
+#[test]
+fn damaged_file_is_refused_with_its_line() {
+    let good = csv(&export("a", 1, vec![lot("pack", 9, 4, 0)], vec![total(31, 5, false)], 0));
+    for (text, expected) in [
+        (good.replace(",9,", ",-9,"), "line 2 is no whole row of an export: `units` cannot be \"-9\""),
+        (good.replace(",9,", ",8,"), "line 2: the lot's `units` are not"),
+        (good.replace(".000000Z", ""), "line 2: `at` is no time"),
+        (good.replace("open", "other"), "line 3 is no whole row"),
+        (good[..good.len() - 9].to_owned(), "line 3 is no whole row of an export: its cells do not match"),
+        (format!("p,a,open\n{good}"), "line 1 is no whole row of an export: it comes before the header"),
+        ("key,id,added_at,units,spent,lost,left\na,b,,1,1,0,0\n".into(), "it is no output of"),
+        ("{\"key\":\"a\"}".into(), "line 1 is no whole row"),
+    ] {
+        let error = reconcile(&[text], usize::MAX);
+        assert!(error.starts_with(expected), "{error}");
+    }
+    assert!(reconcile(&[good], 400).contains("too many rows"));
+}
