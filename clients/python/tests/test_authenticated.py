@@ -203,6 +203,25 @@ def test_flask_refunds_and_releases_a_failed_request(fake: FakeCluster, client: 
     eventually(lambda: fake.remaining("jobs", ADDRESS) == 1)
 
 
+def test_drf_response_that_cannot_be_rendered_is_not_billed(
+    django_site: Any, fake: FakeCluster, client: Client
+) -> None:
+    from rest_framework.response import Response
+    from rest_framework.views import APIView
+
+    from quorate.drf import throttle
+
+    class View(APIView):
+        authentication_classes = ()
+        throttle_classes = (throttle(client, "monthly", refund_on=[500]),)
+
+        def get(self, _: object) -> Response:
+            return Response(object())
+
+    assert django_site(view=View.as_view()).get("/").status_code == 500
+    assert (fake.granted("monthly", ADDRESS), fake.remaining("monthly", ADDRESS)) == (1, 5000)
+
+
 def test_django_view_is_limited_by_user_and_a_refusal_by_address(
     django_site: Any, fake: FakeCluster, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -72,7 +72,8 @@ class _Inbox:
             return
         self._is_polling = True
         # Not every server lets a read be canceled, so one that has to wait becomes the application's next.
-        self._reader = self._reader or asyncio.create_task(self._read_early())
+        if self._reader is None and not self._readers:
+            self._reader = asyncio.create_task(self._read_early())
         cancellation = None
         for _ in range(_POLL_TURNS):
             try:
