@@ -1,4 +1,4 @@
-//! Reads tables, JSON lines and times as programs and spreadsheets write them, for `backtest` and `plan import`.
+//! Reads tables, JSON lines and times as programs and spreadsheets write them, for `backtest`, `plan import` and `credits`.
 //!
 //! ```text
 //! source ─► lines ─► table | json: fields, found by names ─► time | epoch, in the file's date order
@@ -14,3 +14,4 @@ pub(crate) mod names;
 pub(crate) mod source;
 pub(crate) mod table;
 pub(crate) mod time;
+pub(crate) mod wrapper;

@@ -6,13 +6,13 @@ use regex::Regex;
 
 use super::access::AccessFormat;
 use super::requests::Selection;
-use super::wrapper::Wrapper;
 use super::{pattern, w3c};
 use crate::backtest::caps::WRAPPERS;
 use crate::input::json;
 use crate::input::lines::{Line, Lines};
 use crate::input::names::{self, Sampled};
 use crate::input::table::Table;
+use crate::input::wrapper::Wrapper;
 
 /// A format, with the fields of the sample if the format does not fix them.
 pub(super) enum Format {

@@ -17,7 +17,6 @@ mod requests;
 mod skipped;
 mod w3c;
 mod words;
-mod wrapper;
 
 use std::path::PathBuf;
 

@@ -7,12 +7,12 @@ use std::io;
 
 use serde::Deserialize;
 
-use crate::input::caps::LOG_LINE_BYTES;
-use crate::input::lines::{Line, Lines, ReadLine};
-use crate::input::time;
+use super::caps::LOG_LINE_BYTES;
+use super::lines::{Line, Lines, ReadLine};
+use super::time;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wrapper {
+pub(crate) enum Wrapper {
     /// The files of Docker's `json-file` driver. Some exports drop the line feeds that mark the ends of lines.
     Docker { marks_ends: bool },
     /// The files of containerd and CRI-O: `TIME stdout F line`.
@@ -29,8 +29,8 @@ pub(super) enum Wrapper {
 
 /// The content of one wrapped line.
 #[derive(Default)]
-pub(super) struct Piece {
-    pub(super) text: String,
+pub(crate) struct Piece {
+    pub(crate) text: String,
     /// The time that the wrapper gives. Empty if it has none.
     time: String,
     /// True if the stream's next piece continues the line.
@@ -48,7 +48,7 @@ struct DockerLine {
 
 impl Wrapper {
     /// Returns the wrappers to try on `sample`, the most specific first.
-    pub(super) fn candidates(sample: &[Line]) -> [Wrapper; 6] {
+    pub(crate) fn candidates(sample: &[Line]) -> [Wrapper; 6] {
         let marks_ends = sample.iter().filter_map(|line| docker(&line.text, true)).any(|piece| !piece.is_partial);
         [
             Wrapper::Docker { marks_ends },
@@ -61,7 +61,7 @@ impl Wrapper {
     }
 
     /// Returns the words that follow the name of the wrapped format.
-    pub(super) fn description(self) -> &'static str {
+    pub(crate) fn description(self) -> &'static str {
         match self {
             Wrapper::Docker { .. } => " inside Docker's JSON",
             Wrapper::Cri => " inside a Kubernetes container log",
@@ -73,7 +73,7 @@ impl Wrapper {
     }
 
     /// Returns the content of `line`, or `None` if it lacks this wrapper.
-    pub(super) fn open(self, line: &str) -> Option<Piece> {
+    pub(crate) fn open(self, line: &str) -> Option<Piece> {
         let (text, time) = match self {
             Wrapper::Docker { marks_ends } => return docker(line, marks_ends),
             Wrapper::Cri => return cri(line),
@@ -95,7 +95,7 @@ impl Wrapper {
     }
 
     /// Returns `lines` without this wrapper.
-    pub(super) fn remove(self, lines: Lines) -> Lines {
+    pub(crate) fn remove(self, lines: Lines) -> Lines {
         Lines::over(Unwrapped { wrapper: self, lines, pending: [None, None] })
     }
 }
