@@ -14,8 +14,16 @@ pub(crate) const TRACE_LINE_BYTES: u64 = 1 << 20;
 pub(crate) const IMPORT_BYTES: u64 = 256 << 20;
 /// Maximum number of errors, or of warnings, that are listed for a file of assignments.
 pub(crate) const IMPORT_MESSAGES: usize = 50;
+/// Maximum size of the latest rows that `credits reconcile` holds in memory: about ten million.
+pub(crate) const LEDGER_BYTES: usize = 2 << 30;
 /// Number of rows from which a listing's table is printed, and another started.
 pub(crate) const TABLE_ROWS: usize = 10_000;
+/// Maximum size of the changes that `credits recover` holds in memory: over a million.
+pub(crate) const RECOVERY_BYTES: u64 = 1 << 30;
+/// Maximum number of keys that `credits recover` works on at once.
+pub(crate) const RECOVERY_CONCURRENCY: usize = 16;
+/// Maximum number of unreadable lines that `credits recover` lists. The rest are only counted.
+pub(crate) const RECOVERY_UNREADABLE_LINES: usize = 1_000;
 /// Maximum size of the file of contexts: room for about 3,000.
 pub(crate) const CONTEXTS_FILE_BYTES: u64 = 1 << 20;
 /// Maximum length of a context's name.

@@ -7,9 +7,11 @@ use quorate_core::text::number::parse_whole;
 use super::adjust::parse_units;
 use crate::argument_error::ArgumentError;
 use crate::assignments::times::parse_when;
+use crate::books;
 use crate::connect;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
+use crate::human::count;
 use crate::listing::{Listing, Row};
 use crate::output::{Format, note, show};
 use crate::views::credits::{BalanceView, CreditedView, KeyLotView, LotView, WalletView, void_shortfall};
@@ -70,6 +72,24 @@ pub enum CreditsCommand {
         #[arg(long)]
         lots: bool,
     },
+    /// Export each key's lots, debt and totals, as of one instant, for your books
+    #[non_exhaustive]
+    Export {
+        /// Name of a policy with credits
+        policy: String,
+    },
+    /// Add up kept exports, and list the keys whose books do not add up; needs no cluster
+    #[non_exhaustive]
+    Reconcile {
+        /// All files that `credits export` has written as csv, json or jsonl, in any order; - reads standard input
+        #[arg(required = true)]
+        files: Vec<std::path::PathBuf>,
+        /// List the sums of every key
+        #[arg(long)]
+        all: bool,
+    },
+    /// After a restore, send the adds and voids that only the nodes' logs have; it is safe to repeat
+    Recover(super::recover::RecoverArgs),
 }
 
 fn parse_expiry(text: &str) -> Result<Expiry, ArgumentError> {
@@ -87,6 +107,9 @@ pub(super) async fn run(global: &Global, command: CreditsCommand) -> Outcome {
             void.void_units = units;
             send(global, policy, void).await
         }
+        CreditsCommand::Export { policy } => books::export(global, &policy).await,
+        CreditsCommand::Reconcile { files, all } => books::reconcile(global.output, &files, all),
+        CreditsCommand::Recover(args) => super::recover::run(global, args).await,
         CreditsCommand::Get { policy, key } => get(global, policy, &key).await,
         CreditsCommand::Ls { policy, below, lots } => {
             let mut query = CreditsQuery::new(policy);
@@ -146,16 +169,27 @@ async fn list<R: Row>(global: &Global, query: &CreditsQuery, rows: fn(KeyCredits
     let admin = connect::admin(global)?;
     let mut listing = Listing::new(global.output);
     let mut next: Option<String> = None;
+    let mut lone_voids = 0;
     loop {
         let page = admin.credits_query(query, next.as_deref()).await;
-        let page = page.map_err(|error| listing.interrupted(error))?;
+        let mut page = page.map_err(|error| listing.interrupted(error))?;
+        // The void of a forgotten ID has no units. As a row, it would replace that of the purchase in the books.
+        for key in &mut page.items {
+            lone_voids += key.lots.extract_if(.., |lot| lot.units == 0).count() as u64;
+        }
         listing.add(page.items.into_iter().flat_map(rows))?;
         next = page.next;
         if next.is_none() {
             break;
         }
     }
-    if listing.finish()? == 0 && global.output == Format::Table {
+    let is_empty = listing.finish()? == 0;
+    if lone_voids > 0 {
+        note(&format!(
+            "quorate: voids left out because the cluster has no such lot: {}; `quorate credits export` lists them",
+            count(lone_voids)
+        ));
+    } else if is_empty && global.output == Format::Table {
         note(if query.below.is_some() {
             "no key has such a balance"
         } else {

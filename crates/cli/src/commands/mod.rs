@@ -26,6 +26,7 @@ pub mod overrides;
 pub mod permit;
 pub mod plan;
 pub mod policy;
+pub mod recover;
 mod relative;
 pub mod request;
 pub mod reserve;
@@ -58,6 +59,7 @@ pub fn run(cli: Cli) -> Outcome {
         command,
         Command::Usage(_)
             | Command::Credits(credits::CreditsCommand::Get { .. } | credits::CreditsCommand::Ls { .. })
+            | Command::Credits(credits::CreditsCommand::Export { .. } | credits::CreditsCommand::Reconcile { .. })
             | Command::Plan(plan::PlanCommand::Members { .. })
     );
     match global.output {
