@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Extension, Request, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{StatusCode, request::Parts};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -95,8 +95,11 @@ async fn authenticate_billing(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
-fn request_id(headers: &HeaderMap) -> Option<String> {
-    Some(headers.get("idempotency-key")?.to_str().ok()?.to_owned())
+/// Returns an ID that covers all that the route reads, so that different orders with one key are each billed. A route
+/// that reads a body must add its hash.
+fn request_id(request: &Parts) -> Option<String> {
+    let key = request.headers.get("idempotency-key")?.to_str().ok()?;
+    Some(format!("{} {} {key}", request.method, request.uri))
 }
 
 /// The route that customers pay for. A repeat is not billed, so it gets the stored report instead of a new one.
@@ -104,9 +107,9 @@ async fn report(
     State(reports): State<Reports>,
     Extension(customer): Extension<Customer>,
     decided: Decided,
-    headers: HeaderMap,
+    request: Parts,
 ) -> Json<Value> {
-    let Some(id) = request_id(&headers) else { return Json(make_report(customer, &decided)) };
+    let Some(id) = request_id(&request) else { return Json(make_report(customer, &decided)) };
     let name = (customer.name, id);
     let mut reports = reports.lock().await;
     if decided.replayed
@@ -188,7 +191,8 @@ fn app(client: &Client, admin: Admin) -> Router {
     let limits = RateLimitLayer::new(client.clone(), BURST)
         .key(customer.clone())
         .also(MONTHLY, customer)
-        .request_id(|request| request_id(&request.headers));
+        .request_id(request_id)
+        .refund_on(|status: StatusCode| status.as_u16() >= 400);
     let api = Router::new()
         .route("/report", get(report))
         .layer(limits)

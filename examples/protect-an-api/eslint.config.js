@@ -1,3 +1,3 @@
 import typescript from "typescript-eslint";
 
-export default [{ ignores: ["dist", "**/.venv", "**/target"] }, ...typescript.configs.recommended];
+export default [{ ignores: ["dist", "paid/**/nestjs.js", "**/.venv", "**/target"] }, ...typescript.configs.recommended];

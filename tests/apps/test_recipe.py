@@ -18,6 +18,15 @@ LISTINGS = {
         "fastify/app.js",
         "nestjs/app.ts",
     ],
+    "paid-routes.md": [
+        "paid/policies.toml",
+        "paid/orders.py",
+        "paid/fastapi_app.py",
+        "paid/orders.js",
+        "paid/express.js",
+        "paid/axum/orders.rs",
+        "paid/axum/app.rs",
+    ],
 }
 
 

@@ -1,0 +1,14 @@
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+
+# These belong in your settings.py.
+settings.configure(
+    ALLOWED_HOSTS=["localhost", "127.0.0.1"],
+    ROOT_URLCONF="django_views",
+    INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "rest_framework"],
+    REST_FRAMEWORK={
+        "DEFAULT_AUTHENTICATION_CLASSES": [],
+        "DEFAULT_RENDERER_CLASSES": ["rest_framework.renderers.JSONRenderer"],
+    },
+)
+app = get_wsgi_application()

@@ -1,0 +1,31 @@
+import { Controller, HttpCode, Module, Post, Req, Res, UnprocessableEntityException, UseGuards } from "@nestjs/common";
+import { NestFactory } from "@nestjs/core";
+import type { Request, Response } from "express";
+import { Client, nestGuard } from "quorate";
+import { customerOf } from "./customers.js";
+import { once, orderId } from "./orders.js";
+import { makeReport } from "./reports.js";
+
+export const client = new Client({ url: process.env.QUORATE_URL, timeoutMs: 3500 });
+export const bill = nestGuard<Request>({
+  client,
+  key: customerOf,
+  limits: [{ policy: "monthly" }, { policy: "burst" }, { policy: "service", key: () => "everyone" }],
+  requestId: orderId,
+  refundOn: (status) => status >= 400,
+});
+
+@Controller()
+export class ReportsController {
+  @Post("reports") @HttpCode(200) @UseGuards(bill)
+  create(@Req() request: Request, @Res({ passthrough: true }) response: Response) {
+    const topic = request.body?.topic;
+    if (typeof topic !== "string") throw new UnprocessableEntityException("Send a topic");
+    return once(customerOf(request), orderId(request), response.locals.quorate.replayed, () => makeReport(topic));
+  }
+}
+
+@Module({ controllers: [ReportsController] })
+export class AppModule {}
+
+if (process.argv[1] === import.meta.filename) await (await NestFactory.create(AppModule)).listen(process.env.PORT ?? 3000, "127.0.0.1");
