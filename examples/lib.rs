@@ -17,4 +17,6 @@ mod pages {
     struct Retries;
     #[doc = include_str!("../docs/client/waiting.md")]
     struct Waiting;
+    #[doc = include_str!("../docs/recipes/overage.md")]
+    struct Overage;
 }

@@ -44,6 +44,12 @@ class Cluster:
     def shard_of(self, policy: str, key: str) -> int:
         return int(json.loads(self._cli("peek", policy, key, "-o", "json").stdout)["receipt"]["shard"])
 
+    def totals(self, policy: str) -> dict[str, int]:
+        """Returns each key's usage in its running window."""
+        done = self._cli("usage", "ls", policy, "-o", "json")
+        assert done.returncode == 0, done.stderr
+        return {row["key"]: row["used"] for row in json.loads(done.stdout)["usage"]}
+
     def start_gateway(self, deadline_seconds: float | None, rules: str | None = None) -> None:
         port, metrics_port = free_port(), free_port()
         variables = {
@@ -67,6 +73,12 @@ class Cluster:
         """Calls the HTTP API of the last gateway."""
         answer = send(self.http_ports[-1], "POST", f"/v1/{route}", body=json.dumps(body))
         return answer.status, json.loads(answer.body)
+
+    def call(self, route: str, **body: object) -> Any:
+        """Returns the answer of a call that must succeed."""
+        status, answer = self.post(route, **body)
+        assert status == 200, answer
+        return answer
 
     def restart_each_node(self) -> None:
         for node in self.nodes:

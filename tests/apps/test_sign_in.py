@@ -1,9 +1,7 @@
 """The sign-in recipe, on a cluster with several shards."""
 
 import contextlib
-import os
 import re
-import subprocess
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -11,6 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from callers import at_once, new_address
 from cluster import Cluster
+from pages import assert_commands_print_what_is_shown
 from processes import ROOT, TIMEOUT_SECONDS, until
 
 PAGE = (ROOT / "docs/recipes/sign-in.md").read_text()
@@ -95,17 +94,5 @@ def test_attempts_of_a_process_that_dies_count_but_lock_nothing(cluster: Cluster
 
 
 def test_commands_print_what_the_page_shows(cluster: Cluster) -> None:
-    transcript = "".join(re.findall(r"```console\n(.*?)```", PAGE, re.DOTALL))
-    command = re.compile(r"^(?:\$ |  )(.*\n)", re.MULTILINE)
-    script = "".join(command.findall(transcript)).replace(":8080/", f":{cluster.http_ports[0]}/")
     (cluster.directory / "sign-in.toml").write_text(POLICIES)
-    environment = {
-        "PATH": f"{os.environ['QUORATE_BINARIES']}:{os.environ['PATH']}",
-        "HOME": str(cluster.directory),
-        "QUORATE_ENDPOINTS": cluster.endpoints,
-        "QUORATE_TIMEOUT": "30s",
-    }
-    printed = subprocess.check_output(["sh", "-ec", script], cwd=cluster.directory, env=environment, text=True)
-    # The HTTP API ends no answer with a line break.
-    shown = re.escape(command.sub("", transcript).replace("\n", "")).replace("…", ".*")
-    assert re.fullmatch(shown, printed.replace("\n", "")), printed
+    assert_commands_print_what_is_shown(PAGE, cluster, {":8080/": f":{cluster.http_ports[0]}/"})

@@ -1,0 +1,146 @@
+"""The recipe for overage: its commands, what it says of plans, and its record of single charges."""
+
+import contextlib
+import json
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cluster import Cluster
+from pages import assert_commands_print_what_is_shown, environment
+from processes import HOST, ROOT, free_port, substitute
+from sites import LONG_DEADLINE_SECONDS
+
+PAGE = (ROOT / "docs/recipes/overage.md").read_text()
+FILES = {name: text for text, name in re.findall(r"```\w+\n((?:#|//) (\S+)\n.*?)```", PAGE, re.DOTALL)}
+# Each makes the calls in its argument, and prints whether each has returned.
+DRIVERS = {
+    "charges.py": [
+        sys.executable,
+        "-c",
+        (
+            "import charges, json, quorate, sys\n"
+            "for call, job in json.loads(sys.argv[1]):\n"
+            "    try: getattr(charges, call)(job); print('true')\n"
+            "    except quorate.UnavailableError: print('false')"
+        ),
+    ],
+    "charges.mjs": [
+        "node",
+        "--input-type=module",
+        "-e",
+        (
+            "import * as charges from './charges.mjs';"
+            "for (const [call, job] of JSON.parse(process.argv[1]))"
+            "  console.log(await charges[call](job).then(() => true, (error) => !error.isUnavailable && error));"
+        ),
+    ],
+}
+TIMEOUTS = {"charges.py": "timeout=3", "charges.mjs": "timeoutMs: 3500"}
+OPTIONS = {
+    "charges.py": {
+        "connected": f"timeout={LONG_DEADLINE_SECONDS}",
+        "failing": "timeout=0.05, connect_timeout=0.05",
+        "falling back": "timeout=0.05, connect_timeout=0.05, on_unavailable={'monthly': 'fail_open'}",
+    },
+    "charges.mjs": {
+        "connected": f"timeoutMs: {LONG_DEADLINE_SECONDS * 1000 + 500}",
+        "failing": "timeoutMs: 50",
+        "falling back": "timeoutMs: 50, onUnavailable: { monthly: 'allow' }",
+    },
+}
+
+
+def write_files(directory: Path, mode: str) -> None:
+    for name, text in FILES.items():
+        (directory / name).write_text(
+            substitute(text, {TIMEOUTS[name]: OPTIONS[name][mode]} if name in OPTIONS else {})
+        )
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with contextlib.ExitStack() as stack:
+        cluster = Cluster(tmp_path_factory.mktemp("overage"), stack)
+        cluster.apply(FILES["overage.toml"])
+        cluster.start_gateway(LONG_DEADLINE_SECONDS)
+        yield cluster
+
+
+def jq(*arguments: str, stdin: str) -> list[Any]:
+    return [
+        json.loads(line)
+        for line in subprocess.check_output(["jq", "-c", *arguments], input=stdin, text=True).splitlines()
+    ]
+
+
+def test_commands_print_what_the_page_shows(cluster: Cluster) -> None:
+    write_files(cluster.directory, "connected")
+    assert_commands_print_what_is_shown(PAGE, cluster, {})
+
+
+@pytest.mark.parametrize(
+    ("plan", "used", "change", "cents"),
+    [
+        ("starter", 1400, {"plan": "pro"}, 0),
+        ("pro", 25_000, {"plan": "pro", "next": {"plan": "starter", "at": "period-end"}}, 5000),
+        ("pro", 25_000, {"plan": "starter"}, 48_000),
+    ],
+)
+def test_last_plan_prices_the_period(
+    cluster: Cluster, plan: str, used: int, change: dict[str, object], cents: int
+) -> None:
+    key = f"customer-{cents}"
+    cluster.call("plans/sync", key=key, plan=plan)
+    cluster.call("check", policy="monthly", key=key, cost=used)
+    cluster.call("plans/sync", key=key, **change)
+    (period,) = cluster.call("usage/get", policy="monthly", key=key)["usage"]
+    assert jq(FILES["invoice.jq"], stdin=json.dumps(period))[0]["cents"] == cents
+
+
+@pytest.mark.parametrize("module", DRIVERS)
+def test_record_adds_up_with_replays_refunds_and_outages(cluster: Cluster, tmp_path: Path, module: str) -> None:
+    (tmp_path / "node_modules").symlink_to(Path(os.environ["APPS_NODE_MODULES"]))
+    nowhere = f"{HOST}:{free_port()}"
+
+    def run(mode: str, calls: Sequence[tuple[str, object]]) -> list[str]:
+        write_files(tmp_path, mode)
+        outage = {} if mode == "connected" else {"QUORATE_ENDPOINTS": nowhere, "QUORATE_URL": f"http://{nowhere}"}
+        command = [*DRIVERS[module], json.dumps(calls)]
+        variables = environment(cluster) | outage | {"PYTHONDONTWRITEBYTECODE": "1"}
+        return subprocess.check_output(command, cwd=tmp_path, env=variables, text=True).split()
+
+    def record() -> list[Any]:
+        return jq("-s", FILES["charges.jq"], stdin=(tmp_path / "charges.jsonl").read_text())
+
+    # Each sum of these costs is that of only one set of jobs.
+    units = {
+        "repeated": 1,
+        "refunded": 2,
+        "lost": 4,
+        "fallback": 8,
+        "late refund": 16,
+        "never done": 32,
+        "denied": 2048,
+    }
+    job = {name: {"customer": module, "id": name, "units": cost} for name, cost in units.items()}
+    cluster.call("plans/sync", key=module, plan="starter")
+    charges = [("charge", job[name]) for name in ["repeated", "repeated", "refunded", "late refund", "denied"]]
+    refunds = [("refund", job[name]) for name in ["refunded", "refunded", "denied"]]
+    assert run("connected", [*charges, *refunds, ("charge", job["refunded"])]) == ["true"] * 9
+    assert run("failing", [("charge", job["lost"]), ("refund", job["never done"])]) == ["false"] * 2
+    assert run("falling back", [("charge", job["fallback"]), ("refund", job["late refund"])]) == ["true"] * 2
+    # This call has reached the cluster after all.
+    cluster.call("check", policy="monthly", key=module, cost=units["lost"], request_id="lost")
+
+    still_open = [(line["open"], line["job"]) for line in record() if line["open"]]
+    assert run("connected", still_open) == ["true"] * 4
+    (period,) = cluster.call("usage/get", policy="monthly", key=module)["usage"]
+    assert [line["open"] for line in record()] == [None] * len(units)
+    assert sum(line["charged"] for line in record()) == period["used"] == 1 + 4 + 8
+    assert all(period["start"][:-1] <= line["at"] < period["end"][:-1] for line in record())
