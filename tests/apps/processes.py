@@ -12,7 +12,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 HOST = "127.0.0.1"
-TIMEOUT_SECONDS = 60
+TIMEOUT_SECONDS = int(os.environ.get("APPS_TIMEOUT_SECONDS", "60"))
 
 # These are below the range from which the kernel takes the ports of outgoing connections.
 FIRST_PORT, PORTS = int(os.environ.get("APPS_FIRST_PORT", "27500")), 400
