@@ -69,8 +69,8 @@ fn is_tag(word: &str) -> bool {
 
 /// Removes the sequences that color a terminal, also as syslog escapes them. A body in JSON keeps its text.
 pub(super) fn without_colors(line: &str) -> Cow<'_, str> {
-    // A key can hold syslog's spelling, so that counts only before the first quote.
-    let (head, body) = line.split_at(line.find('"').unwrap_or(line.len()));
+    // A key can hold syslog's spelling, so that counts only before the body.
+    let (head, body) = line.split_at(line.find("{\"").unwrap_or(line.len()));
     if !line.contains('\x1b') && !head.contains("#033[") {
         return Cow::Borrowed(line);
     }

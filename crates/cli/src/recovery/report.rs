@@ -91,6 +91,9 @@ pub(crate) struct Report {
     warnings: Vec<String>,
     /// False if an error has stopped the run.
     finished: bool,
+    /// Whether the logs have a change that is not older than the backup.
+    #[serde(skip)]
+    has_recent_change: bool,
 }
 
 impl Report {
@@ -110,6 +113,7 @@ impl Report {
     }
 
     pub(super) fn add(&mut self, policy: &str, credit: CreditChange, forgives: bool, place: Place, outcome: Outcome) {
+        self.has_recent_change |= !forgives && !matches!(outcome, Outcome::Skipped(Skip::BeforeBackup));
         let (list, problem) = match outcome {
             Outcome::Sent => (&mut self.sent, None),
             Outcome::Doubtful(doubt) => (&mut self.doubtful, Some(doubt.to_string())),
@@ -141,16 +145,14 @@ impl Report {
         for list in [&mut self.sent, &mut self.doubtful, &mut self.failed] {
             list.sort_by(|one, other| (&one.policy, &one.key).cmp(&(&other.policy, &other.key)));
         }
-        let Skipped { present, forgotten, erased, .. } = self.skipped;
-        let mut listed = self.sent.iter().chain(&self.doubtful).chain(&self.failed);
         if self.files.iter().all(|file| file.credit_lines == 0) {
             self.warn(
                 "found no add or void in these files; pass the logs of the old cluster's nodes, at the level info"
                     .into(),
             );
-        } else if finished && present + forgotten + erased == 0 && listed.all(|change| change.place.line.is_none()) {
+        } else if finished && !self.has_recent_change {
             self.warn(
-                "found no add or void since the backup; check that the logs reach to the old cluster's end".into(),
+                "found no add or void since the backup; check that the logs are complete, and their times right".into(),
             );
         }
     }

@@ -2,8 +2,10 @@
 
 use quorate_proto::convert::keys::check_key;
 use quorate_proto::v1;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use crate::caps;
 use crate::services::forward::ServiceCall;
 
 impl ServiceCall {
@@ -16,6 +18,13 @@ impl ServiceCall {
             check_key(&named.key)?;
         }
         Box::pin(self.catch_up()).await?;
+        // The control leader records the end of a gap soon after the start. Changes that are sent before that would seem to
+        // be from the gap.
+        let give_up = Instant::now() + self.time_left() / 2;
+        while self.state.end_of_gap(0).is_some() && Instant::now() < give_up {
+            sleep(caps::ADMIN_RETRY_DELAY).await;
+            Box::pin(self.catch_up()).await?;
+        }
         let now_us = self.now().0;
         let mut gaps = Vec::new();
         for gap in self.state.gaps() {
