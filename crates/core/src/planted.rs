@@ -455,6 +455,14 @@ faults! {
     GiveUpNamesFirstId,
     /// A successor's ID depends on the attempt number, so each repeat pays for its own. Breaks "Billed equals served".
     SuccessorPerAttempt,
+    /// A stored denial for lack of credits is repeated without a peek. Breaks "Billed equals served".
+    TopUpKeepsStoredDenial,
+    /// A repeat moves on from a stored denial although its peek is denied. Breaks "Billed equals served".
+    DeniedPeekMovesOn,
+    /// Middleware sends a supplied ID that looks like a successor as it is. Breaks "Billed equals served".
+    SuppliedIdReachesSuccessor,
+    /// Middleware sends a supplied ID that looks like the hash of another as it is. Breaks "Billed equals served".
+    SuppliedIdReachesHash,
     /// The test of who is left takes every link for intact. Breaks "No command causes an outage".
     MajorityIgnoresLinks,
     /// The test of who is left counts on sick nodes. Breaks "No command causes an outage".

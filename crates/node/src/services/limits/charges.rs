@@ -68,9 +68,9 @@ impl ServiceCall {
                 "this node has not yet received the policies under which the call was decided; repeat the call";
             return Err(charged(Status::unavailable(problem), true));
         }
-        let decision = merge(&check, &outcomes);
+        let mut decision = merge(&check, &outcomes);
         let ended = match key.filter(|_| is_refundable) {
-            Some(key) => self.review_repeat(key, (&check, &outcomes), &decision, &*random).await?,
+            Some(key) => self.review_repeat(key, (&check, &outcomes), &mut decision, &*random).await?,
             None => None,
         };
         let is_granted = decision.allowed && !request.peek;
@@ -111,9 +111,9 @@ impl ServiceCall {
         let (check, key) = self.prepare_reservation(request, id).await?;
         let ChargeKind::Reserve { ttl, .. } = check.kind else { return Err(mismatch()) };
         let (check, outcomes) = self.execute(check, key, &*random).await?;
-        let decision = merge(&check, &outcomes);
+        let mut decision = merge(&check, &outcomes);
         let ended = match key {
-            Some(key) => self.review_repeat(key, (&check, &outcomes), &decision, &*random).await?,
+            Some(key) => self.review_repeat(key, (&check, &outcomes), &mut decision, &*random).await?,
             None => None,
         };
         let listed = amounts::to_listed(&listed, &decision);

@@ -3,6 +3,8 @@
 //! ```text
 //!  give-up ─► home shard ─► abandoned? ─► repeat the call ─► refund its grants
 //!  repeat ──► stored answer ─► abandoned? ─► refund its grants ─► moves on? ─► supersede ─► `superseded`
+//!                        └► denied? ────► peek ─┬► granted ─► supersede ─► `superseded`
+//!                                               └► denied ──► the peek's answer
 //! ```
 //!
 //! The home shard ends a grant before any part is refunded, and from then on no attempt holds it. Every step is safe to
@@ -14,7 +16,7 @@ use std::sync::Arc;
 
 use quorate_client::task;
 use quorate_core::reasons;
-use quorate_proto::convert::limits::{self, StoredAnswer};
+use quorate_proto::convert::limits::{self, Repeat, StoredAnswer};
 use quorate_proto::v1::give_up_request::Call;
 use quorate_proto::v1::handle_contents::Kind;
 use quorate_proto::v1::record_options::Attempt;
@@ -26,7 +28,7 @@ use tonic::Status;
 use super::corrections::corrected;
 use super::multi_shard::Outcome;
 use super::records::CallId;
-use super::response::is_replayed;
+use super::response::{is_replayed, merge};
 use super::sharded::{ChargeKind, ShardedCheck};
 use crate::auth::Permission;
 use crate::caps;
@@ -78,11 +80,12 @@ impl ServiceCall {
     }
 
     /// Returns how the grant with this `decision` has ended, if it has. Fails as superseded if the call must move on.
+    /// For middleware, brings a stored denial up to date.
     pub(super) async fn review_repeat(
         &mut self,
         key: CallId,
         (check, outcomes): (&ShardedCheck, &[Outcome]),
-        decision: &v1::CheckResponse,
+        decision: &mut v1::CheckResponse,
         random: &dyn Random,
     ) -> Result<Option<v1::Ended>, Status> {
         let mut ended = self.ended(check, outcomes, decision).await?;
@@ -97,18 +100,47 @@ impl ServiceCall {
         }
         let stored = if decision.allowed {
             StoredAnswer::Grant { ended: ended.as_ref(), is_abandoned }
+        } else if outcomes.iter().filter_map(Outcome::decided).any(|part| part.replayed && !part.answer.allowed) {
+            StoredAnswer::Denial { is_finished: is_finished_denial(outcomes, decision) }
         } else {
-            StoredAnswer::Denial {
-                is_finished: is_finished_denial(outcomes, decision),
-                has_lapsed: has_lapsed(outcomes),
-            }
+            return Ok(ended);
         };
-        if !limits::moves_on(attempt, stored) {
+        if quorate_core::planted!(TopUpKeepsStoredDenial)
+            && attempt.after_lapsed_denial
+            && decision.limits.iter().any(|limit| limit.credits.is_some())
+            && !decision.allowed
+        {
             return Ok(ended);
         }
+        let peeked = match limits::treat_repeat(attempt, stored) {
+            Repeat::Replay => return Ok(ended),
+            Repeat::MoveOn => return Err(Box::pin(self.supersede(key, check)).await),
+            Repeat::Peek => Box::pin(self.peek_again(check)).await,
+            Repeat::ReplayAged => None,
+        };
+        if quorate_core::planted!(DeniedPeekMovesOn) && peeked.is_some() {
+            return Err(Box::pin(self.supersede(key, check)).await);
+        }
+        if limits::refresh_denial(decision, peeked, check.record.now) {
+            return Err(Box::pin(self.supersede(key, check)).await);
+        }
+        Ok(ended)
+    }
+
+    /// Returns the decision that `check` would get now, unless the peek fails.
+    ///
+    /// It takes at most half of the time left, so that the stored denial reaches the caller before a fallback can allow the call.
+    async fn peek_again(&self, check: &ShardedCheck) -> Option<v1::CheckResponse> {
+        let mut call = self.clone();
+        call.deadline -= self.time_left() / 2;
+        let (check, outcomes) = timeout_at(call.deadline, call.peek(check.clone())).await.ok()?.ok()?;
+        Some(merge(&check, &outcomes))
+    }
+
+    /// Marks the stored answer to `check` as superseded. Returns the error that sends the caller on, or else the failure.
+    async fn supersede(&self, key: CallId, check: &ShardedCheck) -> Status {
         let step = Outgoing::claim(key.record).with_attempt(Some(Attempt::SupersedesUs(check.record.now.0)));
-        Box::pin(self.send(key.home, step)).await?;
-        Err(refused(trailers::SUPERSEDED, reasons::SUPERSEDED))
+        self.send(key.home, step).await.err().unwrap_or_else(|| refused(trailers::SUPERSEDED, reasons::SUPERSEDED))
     }
 
     /// Refunds an abandoned grant, and reads what stays charged.
@@ -166,16 +198,8 @@ fn explain_reuse(status: Status) -> Status {
     refused(trailers::KEY_REUSED, "the request ID belongs to another call; give up with the call's original content")
 }
 
-/// Returns whether `decision` is an earlier call's denial, and no part of it can still be charged.
-fn is_finished_denial(outcomes: &[Outcome], decision: &v1::CheckResponse) -> bool {
-    let is_denied = |outcome: &Outcome| outcome.decided().is_some_and(|part| part.replayed && !part.answer.allowed);
-    outcomes.iter().any(is_denied)
-        && outcomes.iter().all(|outcome| outcome.decided().is_some() || outcome.is_divided())
-        && decision.limits.iter().all(|limit| !limit.charged)
-}
-
-/// Returns whether the `retry_after` of each denied part has passed, by the time of its shard.
-fn has_lapsed(outcomes: &[Outcome]) -> bool {
-    let mut denied = outcomes.iter().filter_map(Outcome::decided).filter(|part| !part.answer.allowed);
-    denied.all(|part| limits::has_lapsed(&part.answer, &part.receipt, part.record.now))
+/// Returns whether no part of `denial` is charged, or can still be.
+fn is_finished_denial(outcomes: &[Outcome], denial: &v1::CheckResponse) -> bool {
+    outcomes.iter().all(|outcome| outcome.decided().is_some() || outcome.is_divided())
+        && denial.limits.iter().all(|limit| !limit.charged)
 }

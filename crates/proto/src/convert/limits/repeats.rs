@@ -1,11 +1,17 @@
 //! Decides whether the repeat of a request ID gets its stored answer, or moves on to the ID's successor.
 //!
-//! Invariant: a repeat moves on only from an answer that charges nothing, and never will.
+//! Invariants:
+//! - A repeat moves on only from an answer that charges nothing, and never will.
+//! - Middleware moves on from a denial only if a peek grants the whole call, because it has a bounded number of successors.
 
-use quorate_core::{Decision, Receipt, Stamp};
+use quorate_core::{Micros, Stamp};
 
+use super::to_us;
 use crate::v1;
 use crate::v1::ended::Cause;
+
+/// The wait to which [`age`] lowers that of a denial, at most. Only a peek can tell whether the denial has lapsed.
+const AGED_WAIT_MIN: Micros = Micros(1_000_000);
 
 /// The answer that a repeat has found under its request ID.
 #[derive(Clone, Copy, Debug)]
@@ -21,22 +27,37 @@ pub enum StoredAnswer<'a> {
     Denial {
         /// Whether no part is charged, or can still be.
         is_finished: bool,
-        /// Whether each denied part [has lapsed](has_lapsed).
-        has_lapsed: bool,
     },
 }
 
-/// Returns whether `attempt` moves on from `stored`.
-pub fn moves_on(attempt: v1::Attempt, stored: StoredAnswer<'_>) -> bool {
-    attempt.moves_on
-        && match stored {
-            StoredAnswer::Grant { ended, is_abandoned } => {
-                ended.is_some_and(v1::Ended::is_refunded_in_full) && (is_abandoned || attempt.after_refund)
-            }
-            StoredAnswer::Denial { is_finished, has_lapsed } => {
-                is_finished && (attempt.after_denial || (attempt.after_lapsed_denial && has_lapsed))
-            }
+/// The treatment of a repeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Repeat {
+    /// It gets the stored answer.
+    Replay,
+    /// It gets the stored denial, with the rest of its wait.
+    ReplayAged,
+    /// It moves on if a peek grants the whole call, and otherwise gets the peek's denial. If the peek fails, it gets the stored
+    /// denial, with the rest of its wait.
+    Peek,
+    /// It moves on to the ID's successor.
+    MoveOn,
+}
+
+/// Returns the treatment of an `attempt` that has found `stored`.
+pub fn treat_repeat(attempt: v1::Attempt, stored: StoredAnswer<'_>) -> Repeat {
+    match stored {
+        _ if !attempt.moves_on => Repeat::Replay,
+        StoredAnswer::Grant { ended: Some(ended), is_abandoned }
+            if ended.is_refunded_in_full() && (is_abandoned || attempt.after_refund) =>
+        {
+            Repeat::MoveOn
         }
+        StoredAnswer::Denial { is_finished: true } if attempt.after_denial => Repeat::MoveOn,
+        StoredAnswer::Denial { is_finished: true } if attempt.after_lapsed_denial => Repeat::Peek,
+        StoredAnswer::Denial { is_finished: false } if attempt.after_lapsed_denial => Repeat::ReplayAged,
+        StoredAnswer::Grant { .. } | StoredAnswer::Denial { .. } => Repeat::Replay,
+    }
 }
 
 /// Returns whether a new charge would bill nothing twice, after a correction that has left these units `charged`. A refund
@@ -53,7 +74,26 @@ impl v1::Ended {
     }
 }
 
-/// Returns whether the `retry_after` of one shard's `denial` has passed at that shard's time `now`.
-pub fn has_lapsed(denial: &Decision, receipt: &Receipt, now: Stamp) -> bool {
-    denial.retry_after.is_some_and(|wait| receipt.stamp.saturating_add(wait) <= now)
+/// Brings a stored `denial` up to date, with the decision of a peek if there is one. Returns whether that has granted the call,
+/// which must then move on.
+#[must_use]
+pub fn refresh_denial(denial: &mut v1::CheckResponse, peeked: Option<v1::CheckResponse>, now: Stamp) -> bool {
+    match peeked {
+        Some(grant) if grant.allowed => return true,
+        Some(current) => *denial = current,
+        None => age(denial, now),
+    }
+    false
+}
+
+/// Shortens the waits of a stored `denial` by the time that has passed until `now`.
+fn age(denial: &mut v1::CheckResponse, now: Stamp) {
+    let elapsed_us =
+        |receipt: Option<v1::Receipt>| receipt.map_or(0, |it| to_us(Micros(now.0.saturating_sub(it.stamp_us))));
+    let rest = |wait_us: u64, elapsed_us| wait_us.saturating_sub(elapsed_us).max(wait_us.min(to_us(AGED_WAIT_MIN)));
+    denial.retry_after_us = denial.retry_after_us.map(|wait_us| rest(wait_us, elapsed_us(denial.receipt)));
+    for limit in &mut denial.limits {
+        limit.retry_after_us = limit.retry_after_us.map(|wait_us| rest(wait_us, elapsed_us(limit.receipt)));
+        limit.reset_after_us = rest(limit.reset_after_us, elapsed_us(limit.receipt));
+    }
 }

@@ -77,8 +77,7 @@ impl ClusterState {
             has_permits |= self.is_concurrency(policy_named(&self.policies, &limit.policy)?.id);
         }
         limits::check_permits(&call, has_permits)?;
-        let (index, replayed) = self.charge_once(identity, &call, None)?;
-        let decision = self.merge(&self.records.charges[index]);
+        let (index, decision, replayed) = self.charge_once(identity, &call, None)?;
         let is_granted = decision.allowed && !call.peek;
         let response = v1::LimitsCheckResponse {
             decision: Some(decision),
@@ -119,8 +118,7 @@ impl ClusterState {
         let (identity, ttl) = self.identify_reservation(&mut call, id)?;
         let check =
             v1::LimitsCheckRequest { limits: call.limits, max_delay_us: call.max_delay_us, ..Default::default() };
-        let (index, replayed) = self.charge_once(identity, &check, Some(ttl))?;
-        let decision = self.merge(&self.records.charges[index]);
+        let (index, decision, replayed) = self.charge_once(identity, &check, Some(ttl))?;
         let handle = decision.allowed.then(|| self.issue(Kind::Reservation, index, limits::listed(&listed, &decision)));
         Ok(respond(&v1::ReserveResponse { decision: Some(decision), handle, ended: self.ended(index) }, replayed))
     }
@@ -154,22 +152,23 @@ impl ClusterState {
         self.policies.get(policy).is_some_and(|policy| policy.algorithm.is_concurrency())
     }
 
-    /// Returns the index of the call's charge, and whether an earlier call has made it. A reservation has a `ttl`.
+    /// Returns the index of the call's charge, its decision, and whether that is a replay. A reservation has a `ttl`.
     pub(super) fn charge_once(
         &mut self,
         identity: Option<Identity>,
         call: &v1::LimitsCheckRequest,
         ttl: Option<Micros>,
-    ) -> Result<(usize, bool), Status> {
+    ) -> Result<(usize, v1::CheckResponse, bool), Status> {
         if let Some(identity) = &identity {
             let stored = self.recall(Some(identity))?;
             self.admit_attempt(identity)?;
             if let Some(Stored::Charge(index)) = stored {
-                return self.hold(identity, index).map(|()| (index, true));
+                return Ok((index, self.hold(identity, index, call)?, true));
             }
         }
         let charged = self.charge(call, ttl)?;
-        Ok((self.records.add(identity, charged), false))
+        let decision = self.merge(&charged);
+        Ok((self.records.add(identity, charged), decision, false))
     }
 
     /// Decides `call` on each of its shards, and rolls it back unless all grant it.
@@ -199,7 +198,7 @@ impl ClusterState {
     }
 
     /// Returns the decision on the whole call. A grant whose permit no longer counts is repeated as a denial.
-    fn merge(&self, charged: &Charged) -> v1::CheckResponse {
+    pub(super) fn merge(&self, charged: &Charged) -> v1::CheckResponse {
         let lost = Vec::from_iter(charged.decided().into_iter().filter(|limit| self.has_lost_permit(limit)));
         let answers = charged.parts.iter().map(|Part { orders, receipt, decision }| PartAnswer {
             asked: orders.iter().map(|order| (*order, &charged.limits[*order])).collect(),

@@ -99,7 +99,7 @@ impl ClusterState {
         let identity =
             self.identify_check(&mut call, id.map(|id| v1::RequestId { retry: true, attempt: None, ..id }))?;
         // A check that has not arrived is decided and refunded now, so that a late attempt finds an answer.
-        let (index, was_stored) = self.charge_once(identity, &call, None)?;
+        let (index, _, was_stored) = self.charge_once(identity, &call, None)?;
         let reply = self.spend(index, Correction::Refund)?;
         if was_stored {
             return Ok(reply);
@@ -138,7 +138,7 @@ impl ClusterState {
             }
             let mut released = false;
             for permit in state.permits(&charged) {
-                released |= state.change(&permit, permit.refund())?;
+                released |= state.change(&permit, permit.correction(None, Cost::ZERO))?;
             }
             state.records.charges[handle.index].released = Some(released);
             Ok(respond(&v1::ReleaseResponse { released }, false))
@@ -152,14 +152,13 @@ impl ClusterState {
     /// Corrects the grant at `index` once. Fails if it has been corrected in another way.
     pub(super) fn spend(&mut self, index: usize, correction: Correction) -> Reply {
         let charged = self.records.charges[index].clone();
-        let is_settlement = correction != Correction::Refund;
         let corrected = match &charged.corrected {
             Some(first) if first.correction == correction => first.clone(),
             Some(_) => return Err(refused(trailers::HANDLE_SPENT, reasons::HANDLE_SPENT)),
             None if charged.is_granted() => self.correct(&charged, correction)?,
             None => Corrected { correction, changed: 0, left: Vec::new() },
         };
-        let allowance = if is_settlement { self.tightest(&charged) } else { None };
+        let allowance = if corrected.correction == Correction::Refund { None } else { self.tightest(&charged) };
         let changed = self.records.charges[index].corrected.insert(corrected).changed;
         Ok(respond(&v1::CorrectionResponse { changed, allowance }, charged.corrected.is_some()))
     }
@@ -174,7 +173,7 @@ impl ClusterState {
                 Correction::Refund => Cost::ZERO,
             };
             let ttl = charged.ttl.filter(|_| !limit.request.fixed);
-            let is_changed = self.change(limit, ttl.map_or(limit.refund(), |ttl| limit.settlement(ttl, actual)))?;
+            let is_changed = self.change(limit, limit.correction(ttl, actual))?;
             changed += u32::from(is_changed);
             // A recorded total that is final, or was reset, keeps the charge.
             if is_changed || self.policies.get(limit.answer.policy).is_none_or(|policy| !policy.record_usage) {
@@ -208,17 +207,13 @@ impl Decided<'_> {
         Charge { policy: self.answer.policy, key: self.key, cost: self.answer.cost, mark: self.answer.mark }
     }
 
-    fn refund(&self) -> ShardCommand {
-        ShardCommand::Refund {
-            receipt: self.receipt.position(),
-            at: self.receipt.stamp,
-            charges: [self.charge()].into(),
+    /// Returns the settlement at `actual` of a reservation with this `ttl`, or else the refund.
+    fn correction(&self, ttl: Option<Micros>, actual: Cost) -> ShardCommand {
+        let (receipt, at, charges) = (self.receipt.position(), self.receipt.stamp, [self.charge()].into());
+        match ttl {
+            Some(ttl) => ShardCommand::Settle { receipt, at, ttl, charges, actual: [actual].into() },
+            _ => ShardCommand::Refund { receipt, at, charges },
         }
-    }
-
-    fn settlement(&self, ttl: Micros, actual: Cost) -> ShardCommand {
-        let (receipt, at) = (self.receipt.position(), self.receipt.stamp);
-        ShardCommand::Settle { receipt, at, ttl, charges: [self.charge()].into(), actual: [actual].into() }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use quorate_core::{Micros, Stamp, reasons};
-use quorate_proto::convert::limits::{self, StoredAnswer};
+use quorate_proto::convert::limits::{self, Repeat, StoredAnswer};
 use quorate_proto::v1::give_up_request::Call;
 use quorate_proto::{trailers, v1};
 use tonic::Status;
@@ -29,16 +29,20 @@ impl ClusterState {
         if attempt.moves_on && attempts.superseded.get(&identity.name).is_some_and(|until| now < *until) {
             return Err(self.supersede(identity));
         }
-        match attempts.given_up.contains(&(identity.name.clone(), attempt.number)) {
-            true => Err(invalid(reasons::GIVEN_UP)),
-            false => Ok(()),
-        }
+        let is_given_up = attempts.given_up.contains(&(identity.name.clone(), attempt.number));
+        if is_given_up { Err(invalid(reasons::GIVEN_UP)) } else { Ok(()) }
     }
 
-    /// Makes a repeat hold the stored answer at `index`. Fails if it must move on.
-    pub(super) fn hold(&mut self, identity: &Identity, index: usize) -> Result<(), Status> {
+    /// Makes a repeat of `call` hold the stored answer at `index`, and returns its decision. Fails if it must move on.
+    pub(super) fn hold(
+        &mut self,
+        identity: &Identity,
+        index: usize,
+        call: &v1::LimitsCheckRequest,
+    ) -> Result<v1::CheckResponse, Status> {
+        let mut decision = self.merge(&self.records.charges[index]);
         let ended = self.ended(index);
-        let (now, charged) = (self.clock.stamp(), &mut self.records.charges[index]);
+        let charged = &mut self.records.charges[index];
         let is_abandoned = charged.holders.as_ref().is_some_and(HashSet::is_empty);
         match (&mut charged.holders, identity.attempt) {
             _ if is_abandoned => {}
@@ -48,17 +52,18 @@ impl ClusterState {
         let stored = if charged.is_granted() {
             StoredAnswer::Grant { ended: ended.as_ref(), is_abandoned }
         } else {
-            let mut denied = charged.parts.iter().filter(|part| !part.decision.allowed);
             StoredAnswer::Denial {
-                is_finished: charged.parts.iter().map(|part| part.orders.len()).sum::<usize>() == charged.limits.len(),
-                has_lapsed: denied.all(|part| limits::has_lapsed(&part.decision, &part.receipt, now)),
+                is_finished: charged.parts.iter().flat_map(|it| &it.orders).count() == call.limits.len(),
             }
         };
-        if limits::moves_on(identity.attempt.unwrap_or_default(), stored) {
-            Err(self.supersede(identity))
-        } else {
-            Ok(())
-        }
+        let peeked = match limits::treat_repeat(identity.attempt.unwrap_or_default(), stored) {
+            Repeat::Replay => return Ok(decision),
+            Repeat::MoveOn => return Err(self.supersede(identity)),
+            Repeat::Peek => self.charge(&v1::LimitsCheckRequest { peek: true, ..call.clone() }, None).ok(),
+            Repeat::ReplayAged => None,
+        };
+        let has_lapsed = limits::refresh_denial(&mut decision, peeked.map(|it| self.merge(&it)), self.clock.stamp());
+        if has_lapsed { Err(self.supersede(identity)) } else { Ok(decision) }
     }
 
     fn supersede(&mut self, identity: &Identity) -> Status {

@@ -53,9 +53,7 @@ pub(super) enum Stored {
 
 impl Records {
     fn store(&mut self, identity: Option<Identity>, stored: Stored) {
-        if let Some(identity) = identity {
-            self.by_name.insert(identity.name.clone(), (identity, stored));
-        }
+        self.by_name.extend(identity.map(|identity| (identity.name.clone(), (identity, stored))));
     }
 
     /// Adds a decided check or reservation, and returns its index.

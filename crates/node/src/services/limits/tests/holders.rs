@@ -25,9 +25,9 @@ use crate::services::forward::errors::{has_reason, may_have_charged};
 
 /// The calls for one order, as middleware makes them.
 #[derive(Clone)]
-struct Order {
-    cluster: MemoryCluster,
-    limits: Vec<CallerLimit>,
+pub(super) struct Order {
+    pub(super) cluster: MemoryCluster,
+    pub(super) limits: Vec<CallerLimit>,
     is_reservation: bool,
     timeout: Duration,
 }
@@ -39,12 +39,12 @@ fn orders() -> impl Iterator<Item = Order> {
     layouts.into_iter().flat_map(|keys| [false, true].map(|is_reservation| order(&keys, is_reservation)))
 }
 
-fn order(keys: &[String], is_reservation: bool) -> Order {
+pub(super) fn order(keys: &[String], is_reservation: bool) -> Order {
     let limits = keys.iter().map(|key| limit("api", key, 3)).collect();
     Order { cluster: MemoryCluster::new(), limits, is_reservation, timeout: Duration::from_secs(5) }
 }
 
-fn attempt(text: &str, number: u64) -> v1::RequestId {
+pub(super) fn attempt(text: &str, number: u64) -> v1::RequestId {
     let attempt = v1::Attempt { number, moves_on: true, after_lapsed_denial: true, ..Default::default() };
     v1::RequestId { attempt: Some(attempt), ..id(text) }
 }
@@ -65,7 +65,7 @@ impl Order {
         request
     }
 
-    async fn send(&self, request: v1::RequestId) -> Result<v1::LimitsCheckResponse, Status> {
+    pub(super) async fn send(&self, request: v1::RequestId) -> Result<v1::LimitsCheckResponse, Status> {
         match self.call(request) {
             Call::Check(call) => Ok(self.cluster.service().check(self.request(call)).await?.into_inner()),
             Call::Reserve(call) => {
@@ -75,7 +75,7 @@ impl Order {
         }
     }
 
-    async fn is_served(&self, request: v1::RequestId) -> bool {
+    pub(super) async fn is_served(&self, request: v1::RequestId) -> bool {
         let response = self.send(request).await.unwrap();
         is_allowed(&response) && response.ended.is_none()
     }
@@ -222,26 +222,8 @@ async fn predecessor_lasts_as_long_as_its_successor() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn stored_denial_is_superseded_once_its_retry_after_has_passed() {
-    for shards in [1, 2] {
-        let mut order = order(&MemoryCluster::new().keys()[..shards], false);
-        order.limits[shards - 1].policy = "brief".into();
-        order.limits[shards - 1].cost = Some(1);
-        assert!(order.is_served(id("earlier")).await);
-        let retry = |number| v1::RequestId { retry: true, ..attempt("r", number) };
-        let denial = order.send(retry(1)).await.unwrap();
-        assert_eq!(denial.decision.as_ref().unwrap().retry_after_us, Some(3_000_000));
-        order.cluster.advance(2);
-        assert_eq!(order.send(retry(2)).await.unwrap(), denial);
-        order.cluster.advance(1);
-        assert_eq!(reason(order.send(retry(3)).await), "superseded");
-        assert_eq!(order.send(id("r")).await.unwrap(), denial);
-    }
-}
-
 /// Returns an order whose first limit is used up for 3 seconds.
-async fn denied_order(keys: &[String]) -> Order {
+pub(super) async fn denied_order(keys: &[String]) -> Order {
     let mut order = order(keys, false);
     order.limits[0] = limit("brief", &keys[0], 1);
     assert!(is_allowed(&order.cluster.check(&order.limits[..1], "").await.unwrap()));

@@ -13,6 +13,7 @@ mod refund_check;
 mod replays;
 mod requests;
 mod stale;
+mod stored_denials;
 mod totals;
 
 use quorate_proto::trailers;
