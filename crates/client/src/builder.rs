@@ -313,7 +313,7 @@ impl ClientBuilder {
         let endpoints = address::endpoints(&self.endpoints)?;
         self.grpc.credentials.validate()?;
         let pool = Pool::new(endpoints, self.grpc.credentials.clone(), Runtime::default(), seed());
-        Ok(Limits { unary: Unary::new(Connections::new(pool, self.fake.0.clone(), None)) })
+        Ok(Limits::new(Unary::new(Connections::new(pool, self.fake.0.clone(), None))))
     }
 
     /// Sets whether a cluster that has lost its policies counts as unavailable. By default, a check of such a policy fails

@@ -174,7 +174,7 @@ impl Client {
         // One invalid command would fail its whole frame.
         spec.validate().ok().zip(request.retention().ok())?;
         self.dispatcher
-            .try_request(spec, request, tokio::time::Instant::now() + timeout.min(self.dispatcher.deadline), None)
+            .try_request(&mut spec, request, tokio::time::Instant::now() + timeout.min(self.dispatcher.deadline), None)
             .await
     }
 
@@ -363,7 +363,7 @@ impl Client {
     pub fn limits(&self) -> Limits {
         let mut unary = self.dispatcher.unary(Some(crate::caps::LIMITS_TIMEOUT));
         unary.default_wait = Some(unary.deadline);
-        Limits { unary }
+        Limits::new(unary)
     }
 
     /// Like [`check`](Self::check), but the charge can be corrected once, when the actual cost is known: see

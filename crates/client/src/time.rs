@@ -73,3 +73,8 @@ pub(crate) fn to_duration(micros: Micros) -> Duration {
 pub(crate) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
+
+/// Returns `duration` in microseconds, as messages have it.
+pub(crate) fn micros(duration: Duration) -> u64 {
+    to_micros(duration).0.unsigned_abs()
+}

@@ -9,11 +9,12 @@ use quorate_core::{Answer, Cost};
 
 use crate::dispatch::Dispatcher;
 use crate::dispatch::adjust::KeyChange;
+use crate::dispatch::request::Request;
 use crate::error::{Error, unexpected_response};
 use crate::telemetry::observe;
 use crate::time::to_duration;
 use crate::types::check_spec::{CheckSpec, Limit};
-use crate::types::request::RequestId;
+use crate::types::request::{Earlier, RequestId};
 use crate::types::results::Adjusted;
 
 /// A call that changes a key's usage without checking its limit. Created by [`Client::adjust`](crate::Client::adjust);
@@ -71,9 +72,8 @@ impl<'a> Adjust<'a> {
     }
 
     async fn run(self) -> Result<Adjusted, Error> {
-        let is_retry = self.request.as_ref().is_some_and(|id| id.is_retry);
-        let result = self.send().await;
-        if is_retry { result.map_err(Error::after_earlier_attempt) } else { result }
+        let earlier = self.request.as_ref().map_or(Earlier::None, |id| id.earlier);
+        self.send().await.map_err(|error| earlier.cover(error))
     }
 
     async fn send(self) -> Result<Adjusted, Error> {
@@ -89,11 +89,11 @@ impl<'a> Adjust<'a> {
         {
             return Err(error);
         }
-        if let Some(id) = &self.request {
+        if let Some(id) = self.request {
             if self.dispatcher.engine.close.is_closed() {
                 return Err(Error::closed());
             }
-            return self.dispatcher.unary(self.deadline).with_id(id).adjust(spec.limits.remove(0), units).await;
+            return Request::new(self.dispatcher.unary(self.deadline), id).adjust(spec.limits.remove(0), units).await;
         }
         if let Some(error) = self.dispatcher.operation_outage([spec.limits[0].key.as_bytes()], self.deadline) {
             return Err(error);

@@ -212,10 +212,12 @@ impl<'a> Check<'a> {
     }
 
     #[inline(never)]
-    fn request(&mut self, mut id: RequestId, timeout: Option<Duration>) -> State<'a> {
+    fn request(&mut self, id: RequestId, timeout: Option<Duration>) -> State<'a> {
         let Check { dispatcher, options, .. } = *self;
         let spec = std::mem::take(&mut self.spec);
-        State::Request(Box::pin(async move { dispatcher.decide_request(spec, &mut id, timeout, options).await }))
+        State::Request(Box::pin(async move {
+            dispatcher.decide_request(&mut dispatcher.request(id), spec, timeout, options).await
+        }))
     }
 
     fn slow_path(&mut self, context: CheckContext, failed: Option<Failure>) -> State<'a> {

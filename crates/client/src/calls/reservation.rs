@@ -171,7 +171,9 @@ impl<'a> Reserve<'a> {
                 ttl = acquire.reserve(ttl, fallback, request).await;
                 acquire.run().await?.0
             }
-            (None, Some(mut id)) => Box::pin(dispatcher.decide_request(spec, &mut id, self.deadline, options)).await?,
+            (None, Some(id)) => {
+                Box::pin(dispatcher.decide_request(&mut dispatcher.request(id), spec, self.deadline, options)).await?
+            }
             (None, None) => {
                 spec.late = Some(Arc::default());
                 let guard = dispatcher.enter(deadline).await;

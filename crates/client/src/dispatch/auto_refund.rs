@@ -175,11 +175,6 @@ impl RefundGuard {
         RefundGuard { dispatcher: Arc::clone(dispatcher), parts, stored }
     }
 
-    /// Creates a guard that gives up `hold`.
-    pub(crate) fn for_hold(dispatcher: &Arc<Dispatcher>, hold: StoredCharge) -> RefundGuard {
-        RefundGuard { dispatcher: Arc::clone(dispatcher), parts: Vec::new(), stored: Some(Arc::new(hold)) }
-    }
-
     pub(crate) fn add(&mut self, charge: Option<Charge>) {
         self.parts.extend(charge.into_iter().flat_map(|charge| charge.parts));
     }

@@ -6,8 +6,7 @@
 //! - `leased` decides checks from leases, and `lease_task` renews and settles those.
 //! - `adjust` runs resets, adjustments, refunds and settlements, and `auto_refund` refunds the charges of canceled
 //!   calls, in the `background`.
-//! - `request` runs calls with a request ID, and `unary` sends those that no frame can carry. `give_up` ends their
-//!   unused grants, and `late_answer` does so in an older cluster.
+//! - `request` runs calls with a request ID, and `unary` sends those that no frame can carry.
 //! - `waiters` keeps the calls that wait for the same limits in order, and `reserved` tells what they can hope for.
 //! - `permits` renews and releases the permits of concurrency limits, and `releases` lets a new one wait for that.
 //!
@@ -17,8 +16,6 @@
 pub(crate) mod adjust;
 pub(crate) mod auto_refund;
 mod background;
-pub(crate) mod give_up;
-mod late_answer;
 mod lease_task;
 mod leased;
 mod multi_shard;

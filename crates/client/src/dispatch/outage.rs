@@ -74,11 +74,16 @@ impl Dispatcher {
         let wait = caps::BREAKER_OUTAGE.max(self.engine.slow_call_threshold.get()) + caps::BREAKER_WINDOW;
         let deadline = Instant::now() + wait;
         for limit in limits {
-            if routes.gate_of(limit.key.as_bytes()).is_some_and(|gate| gate.start_watch(deadline))
-                && let Ok(outcome) = self.submit(&mut CheckSpec::from(limit).peek(), deadline)
-            {
-                self.connections.pool.runtime.spawn(outcome.map(drop));
+            if routes.gate_of(limit.key.as_bytes()).is_some_and(|gate| gate.start_watch(deadline)) {
+                self.peek_in_background(limit, deadline);
             }
+        }
+    }
+
+    /// Peeks at `limit` in a frame, so that its circuit breaker sees whether the shard answers.
+    pub(super) fn peek_in_background(&self, limit: Limit<'_>, deadline: Instant) {
+        if let Ok(outcome) = self.submit(&mut CheckSpec::from(limit).peek(), deadline) {
+            self.connections.pool.runtime.spawn(outcome.map(drop));
         }
     }
 

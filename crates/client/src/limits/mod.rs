@@ -16,12 +16,13 @@ pub use self::principal::{Action, Principal};
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::calls::block::block_length;
-use crate::dispatch::give_up::{hold_on_check, hold_on_reservation};
-use crate::dispatch::unary::{Caller, Unary, to_reservation, to_wire};
+use crate::dispatch::request::{Call, Request, to_wire};
+use crate::dispatch::unary::{Caller, Unary};
 use crate::error::Error;
 use crate::transport::token::Token;
 use crate::transport::unary::Idempotency;
 use crate::types::check_spec::{CheckSpec, Limit, limit};
+use crate::types::request::{CallerKind, Earlier, Origin};
 use crate::types::results::{Adjusted, Settled};
 pub use crate::types::results::{Checked, Handle, Renewed, Reserved};
 use crate::{Client, RequestId, caps};
@@ -73,10 +74,16 @@ pub enum GivenUp {
 #[derive(Clone)]
 pub struct Limits {
     pub(crate) unary: Unary,
+    /// The request ID, if any, and its settings. The idempotency key is in `unary`.
+    id: RequestId,
 }
 
 #[allow(clippy::missing_errors_doc, reason = "the type's documentation lists the errors of all calls")]
 impl Limits {
+    pub(crate) fn new(unary: Unary) -> Limits {
+        Limits { unary, id: RequestId { keeps_denial: None, caller: CallerKind::Gateway, ..RequestId::generated() } }
+    }
+
     /// Acts under `token`, instead of the builder's token and certificate.
     #[must_use]
     pub fn with_token(mut self, token: impl Into<Token>) -> Self {
@@ -98,7 +105,7 @@ impl Limits {
     /// nothing, but after a denial it may be decided anew. Other calls ignore it. It needs cluster version 5.
     #[must_use]
     pub fn request_id(mut self, id: impl Into<String>) -> Self {
-        self.unary.request_id = Some(id.into().into());
+        (self.id.text, self.id.origin) = (id.into().into(), Origin::Caller);
         self.unary.replayed = Arc::default();
         self
     }
@@ -107,15 +114,16 @@ impl Limits {
     /// [`keep_denials`](Self::keep_denials) from `id`.
     #[must_use]
     pub fn with_id(mut self, id: &RequestId) -> Self {
-        self.unary.replayed = Arc::default();
-        Limits { unary: self.unary.with_id(id) }
+        let RequestId { ttl, earlier, keeps_denial, attempt, .. } = *id;
+        self.id = RequestId { ttl, earlier, keeps_denial, attempt, ..self.id };
+        if id.origin == Origin::IdempotencyKey { self.idempotency_key(&*id.text) } else { self.request_id(&*id.text) }
     }
 
     /// Sets the time for which the answer to a request ID is kept: from 10 seconds to 24 hours. The default is 10 minutes.
     /// A call's deadline is at most half of it.
     #[must_use]
     pub fn request_ttl(mut self, ttl: Duration) -> Self {
-        self.unary.request_ttl = Some(ttl);
+        self.id.ttl = Some(ttl);
         self
     }
 
@@ -125,7 +133,7 @@ impl Limits {
     /// An error then has [`Error::may_have_charged`], unless the cluster has found no grant under the ID.
     #[must_use]
     pub fn retry(mut self, is_retry: bool) -> Self {
-        self.unary.is_retry = is_retry;
+        self.id = self.id.retry(is_retry);
         self
     }
 
@@ -134,7 +142,7 @@ impl Limits {
     /// fill their quota. Without such a proxy, `false` saves their memory.
     #[must_use]
     pub fn keep_denials(mut self, keeps_denials: bool) -> Self {
-        self.unary.keeps_denials = Some(keeps_denials);
+        self.id.keeps_denial = Some(keeps_denials);
         self
     }
 
@@ -161,7 +169,9 @@ impl Limits {
     /// [`Error::may_have_charged`] if the outcome of an attempt is unknown.
     #[must_use]
     pub fn without_generated_keys(mut self) -> Self {
-        self.unary.generates_keys = false;
+        if self.id.origin == Origin::Generated {
+            self.id.origin = Origin::Unnamed;
+        }
         self.unary.replayed = Arc::default();
         self
     }
@@ -185,39 +195,43 @@ impl Limits {
 
     /// Checks one or several limits, all or nothing. A grant of a concurrency limit comes with [`Checked::permit`].
     pub async fn check(&self, spec: impl Into<CheckSpec<'_>>) -> Result<Checked, Error> {
-        self.decide(to_wire(spec.into())?).await
+        let mut spec = spec.into();
+        self.decide(Call::Check(to_wire(&mut spec)?), spec).await
     }
 
     /// Like [`check`](Self::check), and a grant also comes with [`Checked::refund`].
     pub async fn check_refundable(&self, spec: impl Into<CheckSpec<'_>>) -> Result<Checked, Error> {
-        self.decide(v1::LimitsCheckRequest { refundable: true, ..to_wire(spec.into())? }).await
+        let mut spec = spec.into();
+        self.decide(Call::Check(v1::LimitsCheckRequest { refundable: true, ..to_wire(&mut spec)? }), spec).await
     }
 
     /// Like [`check`](Self::check), but fails as invalid unless one of the policies is a concurrency limit.
     pub async fn permit(&self, spec: impl Into<CheckSpec<'_>>) -> Result<Checked, Error> {
-        self.decide(v1::LimitsCheckRequest { require_permit: true, ..to_wire(spec.into())? }).await
+        let mut spec = spec.into();
+        self.decide(Call::Check(v1::LimitsCheckRequest { require_permit: true, ..to_wire(&mut spec)? }), spec).await
     }
 
     /// Charges an estimate that can be settled for `ttl`: one minute by default, and at most one hour. Nodes of releases up to
     /// 0.5.0 ignore a [`max_delay`](CheckSpec::max_delay).
     pub async fn reserve(&self, spec: impl Into<CheckSpec<'_>>, ttl: Option<Duration>) -> Result<Reserved, Error> {
-        let spec = spec.into();
+        let mut spec = spec.into();
         if spec.peek {
             return Err(Error::invalid("a reservation cannot be a peek"));
         }
-        self.unary.reserve(to_reservation(to_wire(spec)?, ttl)).await
+        let Checked { decision, refund, .. } = self.decide(Call::reservation(to_wire(&mut spec)?, ttl), spec).await?;
+        Ok(Reserved { decision, handle: refund })
     }
 
     /// Gives up the [forwarded](RequestId::on_behalf) attempt of a check. Returns the number of limits that changed. Not part
     /// of the stable API.
     #[doc(hidden)]
-    pub async fn give_up(&self, id: &RequestId, spec: CheckSpec<'_>, call: GivenUp) -> Result<usize, Error> {
-        let check = to_wire(spec)?;
-        let hold = match call {
-            GivenUp::Check { refundable } => hold_on_check(id, v1::LimitsCheckRequest { refundable, ..check }),
-            GivenUp::Reservation { ttl } => hold_on_reservation(id, to_reservation(check, ttl)),
+    pub async fn give_up(&self, id: &RequestId, mut spec: CheckSpec<'_>, call: GivenUp) -> Result<usize, Error> {
+        let check = to_wire(&mut spec)?;
+        let call = match call {
+            GivenUp::Check { refundable } => Call::Check(v1::LimitsCheckRequest { refundable, ..check }),
+            GivenUp::Reservation { ttl } => Call::reservation(check, ttl),
         };
-        let unary = self.unary.clone();
+        let (unary, hold) = (self.unary.clone(), call.into_hold(id.to_wire(&id.text, false)));
         self.unary.complete(async move { unary.refund(&hold).await }).await
     }
 
@@ -231,8 +245,16 @@ impl Limits {
     /// number of limits that changed. If the cluster has no answer under the ID, it fails with
     /// [`HandleExpired`](ErrorKind::HandleExpired), and the check is not charged if it still arrives.
     pub async fn refund_check(&self, spec: impl Into<CheckSpec<'_>>) -> Result<usize, Error> {
-        let (unary, call) = (self.unary.clone(), to_wire(spec.into())?);
-        self.unary.complete(async move { unary.refund_check(call).await }).await
+        let call = Some(to_wire(&mut spec.into())?);
+        if self.id.origin != Origin::Caller {
+            return Err(Error::invalid("the refund of a check needs the request ID of that check"));
+        }
+        let id = self.name()?;
+        let request = id.to_wire(&id.text, id.earlier == Earlier::Call || id.keeps_denial == Some(true));
+        request.retention().map_err(|problem| Error::invalid(problem.to_string()))?;
+        let (unary, method) =
+            (self.unary.clone(), Method::RefundCheck(v1::CheckWithId { request: Some(request), call }));
+        self.unary.complete(async move { unary.correct(method).await }).await
     }
 
     /// Corrects a reservation to the units that were used: one amount for each of its limits, as for
@@ -282,7 +304,9 @@ impl Limits {
         units: i64,
         window: Option<Duration>,
     ) -> Result<Adjusted, Error> {
-        self.unary.adjust(window.into_iter().fold(limit(policy, key), Limit::window), units).await
+        Request::new(self.unary.clone(), self.name()?)
+            .adjust(window.into_iter().fold(limit(policy, key), Limit::window), units)
+            .await
     }
 
     /// Restarts the `ttl` of a handle's permits.
@@ -307,8 +331,24 @@ impl Limits {
 
     /// Keeps the check from being compiled in each crate that awaits it.
     #[inline(never)]
-    fn decide(&self, call: v1::LimitsCheckRequest) -> BoxFuture<'_, Result<Checked, Error>> {
-        Box::pin(self.unary.check(call))
+    fn decide<'a, 's: 'a>(&'a self, call: Call, spec: CheckSpec<'s>) -> BoxFuture<'a, Result<Checked, Error>> {
+        Box::pin(async move {
+            if spec.peek {
+                return self.unary.peek(call.into_method(None, self.unary.key()?)).await;
+            }
+            Request::new(self.unary.clone(), self.name()?).check(call, spec).await
+        })
+    }
+
+    /// Returns the request ID or the idempotency key of a call that charges.
+    fn name(&self) -> Result<RequestId, Error> {
+        match &self.unary.idempotency_key {
+            Some(_) if self.id.origin == Origin::Caller => {
+                Err(Error::invalid("the call has both a request ID and an idempotency key; send one of them"))
+            }
+            Some(key) => Ok(RequestId { text: Arc::clone(key), origin: Origin::IdempotencyKey, ..self.id.clone() }),
+            None => Ok(self.id.clone()),
+        }
     }
 }
 

@@ -148,12 +148,6 @@ impl Decision {
         charge
     }
 
-    /// Makes `stored` the only way to correct the charge of a grant.
-    pub(crate) fn stored_as(self, stored: StoredCharge) -> Decision {
-        let charge_taken = !self.allowed || matches!(stored, StoredCharge::Unrefundable);
-        Decision { charge_taken, stored: self.allowed.then(|| Arc::new(stored)), ..self }
-    }
-
     /// Returns whether a permit holds the charge of the limit at the index `at`.
     pub(crate) fn is_held(&self, at: usize) -> bool {
         self.held != 0 && (self.held >> at) & 1 == 1

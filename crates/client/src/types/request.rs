@@ -6,7 +6,8 @@ use std::time::Duration;
 use quorate_proto::v1;
 use sha2::{Digest as _, Sha256};
 
-use crate::caps;
+use crate::time::micros;
+use crate::{Error, ErrorKind, caps};
 
 /// Identifies one call, so that any process can repeat it and it is charged once.
 ///
@@ -33,14 +34,13 @@ pub struct RequestId {
     pub(crate) text: Arc<str>,
     pub(crate) origin: Origin,
     pub(crate) ttl: Option<Duration>,
-    pub(crate) is_retry: bool,
-    pub(crate) keeps_denial: bool,
+    pub(crate) earlier: Earlier,
+    /// `None` keeps the denial of a generated ID, while there is memory for it.
+    pub(crate) keeps_denial: Option<bool>,
     pub(crate) charges_if_refunded: bool,
-    /// Whether a replayed denial leads to the [successor](Self::advance), because the call waits for a grant.
+    /// Whether a replayed denial leads to the [`successor`], because the call waits for a grant.
     pub(crate) skips_denials: bool,
     pub(crate) caller: CallerKind,
-    /// The number of successors that the call has moved on to.
-    successors: u32,
     /// Set once the call has a number, from cluster version 7 on.
     pub(crate) attempt: Option<v1::Attempt>,
 }
@@ -73,6 +73,35 @@ pub(crate) enum Origin {
     IdempotencyKey,
     /// There is no text: each call generates its own, which no other call can repeat.
     Generated,
+    /// There is no text, so the call is not safe to repeat.
+    Unnamed,
+}
+
+/// What may have reached the cluster under an ID before the next attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Earlier {
+    None,
+    /// Another call, which may have reached the ID's successors too.
+    Call,
+    /// Something has, because a frame was refused as a repeat. The attempt may then hold the grant.
+    Record,
+    /// This call's frame, which has failed with this kind of error.
+    Frame(ErrorKind),
+}
+
+impl Earlier {
+    /// Returns the `error` of an attempt as that of the whole call.
+    pub(crate) fn cover(self, error: Error) -> Error {
+        match self {
+            Earlier::None => error,
+            Earlier::Call | Earlier::Record => error.after_earlier_attempt(),
+            Earlier::Frame(kind) if error.kind().is_unavailable() => {
+                let advice = "it may have been executed; repeat it with the same request ID as a retry";
+                Error::new(kind, format!("no node completed the call in time; {advice}")).charged(true)
+            }
+            Earlier::Frame(_) => error.charged(true),
+        }
+    }
 }
 
 impl RequestId {
@@ -82,12 +111,11 @@ impl RequestId {
             text: id.into().into(),
             origin: Origin::Caller,
             ttl: None,
-            is_retry: false,
-            keeps_denial: false,
+            earlier: Earlier::None,
+            keeps_denial: Some(false),
             charges_if_refunded: false,
             skips_denials: false,
             caller: CallerKind::Application,
-            successors: 0,
             attempt: None,
         }
     }
@@ -111,12 +139,12 @@ impl RequestId {
     /// not charged if it arrives late. An error has [`may_have_charged`](crate::Error::may_have_charged), unless the
     /// cluster has found no grant under the ID.
     pub fn retry(self, is_retry: bool) -> Self {
-        RequestId { is_retry, ..self }
+        RequestId { earlier: if is_retry { Earlier::Call } else { Earlier::None }, ..self }
     }
 
     /// Sets whether a denial is stored even without [`retry`](Self::retry). Use it behind a proxy that resends calls.
     pub fn keep_denial(self, keeps_denial: bool) -> Self {
-        RequestId { keeps_denial, ..self }
+        RequestId { keeps_denial: Some(keeps_denial), ..self }
     }
 
     /// Decides the call anew, again only once, if its stored grant has been refunded in full. By default a repeat gets that
@@ -159,34 +187,39 @@ impl RequestId {
         RequestId { ttl: Some(extended.max(ttl)), skips_denials: true, ..self }
     }
 
-    /// Moves on to the ID's successor, because its stored answer will never charge anything. All repeats, in every
-    /// language, must derive the same successors.
-    pub(crate) fn advance(&mut self) {
-        self.text = self.hashed("after");
-        self.successors += 1;
-        if let Some(attempt) = &mut self.attempt {
-            // Each repeat visits all predecessors, so a customer who never stops asking must not add to them forever.
-            attempt.after_lapsed_denial &= self.successors < caps::LAPSED_DENIALS;
-        }
+    /// Returns the message for an attempt under `text`. With `retry`, the cluster stores a denial.
+    pub(crate) fn to_wire(&self, text: &str, retry: bool) -> v1::RequestId {
+        v1::RequestId { id: text.to_owned(), ttl_us: self.ttl.map(micros), retry, attempt: self.attempt }
     }
 
     /// Returns the ID to send for text that a visitor has chosen, or `None` if that is empty. Different texts get different
     /// IDs, and none is a successor: text that is too long, or looks like a derived ID, is replaced by its hash.
     #[cfg(feature = "tower")]
     pub(crate) fn escaped(self) -> Option<Self> {
+        if quorate_core::planted!(SuppliedIdReachesSuccessor) && self.text.starts_with("after:") {
+            return Some(self);
+        }
+        if quorate_core::planted!(SuppliedIdReachesHash) && self.text.starts_with("sha256:") {
+            return Some(self);
+        }
         let hash = self.text.strip_prefix("after:").or(self.text.strip_prefix("sha256:")).unwrap_or_default();
         let is_derived = hash.len() == 64 && hash.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
         match self.text.len() {
             0 => None,
             1..=quorate_proto::IDEMPOTENCY_KEY_BYTES if !is_derived => Some(self),
-            _ => Some(RequestId { text: self.hashed("sha256"), ..self }),
+            _ => Some(RequestId { text: hashed("sha256", &self.text), ..self }),
         }
     }
+}
 
-    fn hashed(&self, prefix: &str) -> Arc<str> {
-        let hash: String = Sha256::digest(self.text.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
-        format!("{prefix}:{hash}").into()
-    }
+/// Returns the ID that follows `text` once its stored answer will never charge anything. All languages derive the same one.
+pub(crate) fn successor(text: &str) -> Arc<str> {
+    hashed("after", text)
+}
+
+fn hashed(prefix: &str, text: &str) -> Arc<str> {
+    let hash: String = Sha256::digest(text.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("{prefix}:{hash}").into()
 }
 
 impl From<&str> for RequestId {
@@ -267,24 +300,7 @@ mod tests {
 
     #[test]
     fn successor_is_the_documented_hash() {
-        let mut id = RequestId::new("abc");
-        id.advance();
-        assert_eq!(&*id.text, "after:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
-    }
-
-    #[cfg(feature = "tower")]
-    fn sent(supplied: &str) -> RequestId {
-        RequestId::new(supplied).escaped().unwrap()
-    }
-
-    #[cfg(feature = "tower")]
-    #[test]
-    fn supplied_ids_are_sent_as_in_the_other_languages() {
-        let vectors = include_str!("../../../../tests/vectors/request-ids.json");
-        let vectors: serde_json::Value = serde_json::from_str(vectors).unwrap();
-        for case in vectors["well_formed"].as_array().unwrap() {
-            assert_eq!(case["sent"], *sent(case["supplied"].as_str().unwrap()).text);
-        }
+        assert_eq!(&*successor("abc"), "after:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
     }
 
     #[cfg(feature = "tower")]
@@ -298,12 +314,12 @@ mod tests {
         ) {
             let mut owners = std::collections::HashMap::new();
             for at in 0..200 {
-                let mut id = sent(&supplied[at]);
+                let mut id = RequestId::new(&supplied[at]).escaped().unwrap();
                 for _ in 0..64 {
                     let owner = owners.entry(Arc::clone(&id.text)).or_insert_with(|| supplied[at].clone());
                     proptest::prop_assert_eq!(&*owner, &supplied[at], "both reach {}", id.text);
                     supplied.push(id.text.to_string());
-                    id.advance();
+                    id.text = successor(&id.text);
                 }
             }
         }

@@ -6,28 +6,21 @@ use tokio::time::{Instant, sleep};
 
 use super::Acquire;
 use crate::caps;
-use crate::dispatch::auto_refund::RefundGuard;
-use crate::dispatch::give_up::{hold_on_check, hold_on_reservation};
-use crate::dispatch::request::may_lack_rollback;
-use crate::dispatch::unary::{to_reservation, to_wire};
+use crate::dispatch::request::Request;
 use crate::error::{Error, ErrorKind};
 use crate::local::fallback::FallbackOptions;
 use crate::telemetry::observe::{self, StartTime};
-use crate::time::to_duration;
-use crate::types::charge::StoredCharge;
 use crate::types::check_spec::CheckSpec;
 use crate::types::decision::Decision;
 use crate::types::policies::Property;
-use crate::types::request::Origin;
 
 impl<'a> Acquire<'a> {
-    /// Asks a lease or the cluster once, and charges the limits if they allow the request. Afterwards `rollback` gives up the
-    /// call's last denial, if that may have left a charge.
+    /// Asks a lease or the cluster once, and charges the limits if they allow the request.
     pub(super) async fn decide(
         &mut self,
         until: Instant,
         has_waited: bool,
-        rollback: &mut Option<RefundGuard>,
+        request: Option<&mut Request>,
     ) -> Result<Decision, Error> {
         let (dispatcher, options, start) = (self.dispatcher, self.options(), observe::start_timer());
         if self.reserve.is_none()
@@ -42,46 +35,27 @@ impl<'a> Acquire<'a> {
                 return Ok(peeked);
             }
         }
-        let Some(id) = &mut self.request else { return self.attempt(until, false).await };
+        let Some(request) = request else { return self.attempt(until, false).await };
         let decision = loop {
             let left = until.saturating_duration_since(Instant::now());
             // All attempts and repeats of a check must have the same content. A reservation's delay is no part of that.
             let max_delay = Some(if self.reserve.is_some() { left } else { self.deadline });
             let spec = CheckSpec { max_delay, ..self.spec.clone() };
             let timeout = (left > caps::LIMITS_TIMEOUT && !dispatcher.may_allow(&spec, options)).then_some(left);
-            let error = match Box::pin(dispatcher.decide_request(spec, id, timeout, options)).await {
+            let error = match Box::pin(dispatcher.decide_request(request, spec, timeout, options)).await {
                 Ok(decision) => break decision,
                 Err(error) => error,
             };
             // One attempt takes at most five minutes, but this call waits out any outage.
-            let may_repeat = id.origin != Origin::Generated || !error.may_have_charged();
+            let may_repeat = self.has_callers_id() || !error.may_have_charged();
             if !(error.kind().is_unavailable() && may_repeat) || Instant::now() + caps::ACQUIRE_POLL_INTERVAL > until {
                 return Err(error);
             }
-            id.is_retry |= error.may_have_charged();
             sleep(caps::ACQUIRE_POLL_INTERVAL).await;
         };
         // After a fallback's denial, the attempt may still be granted. A replayed denial has a rollback to finish.
         self.may_be_repeat = (decision.cause.is_some() || decision.replayed) && self.has_callers_id();
-        if decision.cause.is_none() {
-            let keys = self.spec.limits.iter().map(|limit| &limit.key);
-            let hold = (!decision.allowed && may_lack_rollback(keys, &decision)).then(|| self.hold()).flatten();
-            let guard = hold.map(|hold| RefundGuard::for_hold(dispatcher, hold));
-            if let Some(earlier) = std::mem::replace(rollback, guard) {
-                earlier.keep();
-            }
-        }
         Ok(decision)
-    }
-
-    /// Returns the call's hold on the grant of the caller's ID, if the cluster has holders.
-    pub(super) fn hold(&self) -> Option<StoredCharge> {
-        let id = self.request.as_ref().filter(|id| id.attempt.is_some() && id.origin == Origin::Caller)?;
-        let call = to_wire(CheckSpec { max_delay: Some(self.deadline), ..self.spec.clone() }).ok()?;
-        Some(match self.reserve {
-            None => hold_on_check(id, call),
-            Some(ttl) => hold_on_reservation(id, to_reservation(call, Some(to_duration(ttl)))),
-        })
     }
 
     /// Returns whether a real attempt would do harm if it failed.

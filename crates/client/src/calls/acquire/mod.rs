@@ -16,6 +16,7 @@ use crate::caps;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::auto_refund::RefundGuard;
 use crate::dispatch::permits::Stopwatch;
+use crate::dispatch::request::Request;
 use crate::dispatch::waiters::{Place, Prospect};
 use crate::error::Error;
 use crate::local::fallback::Fallback;
@@ -24,7 +25,7 @@ use crate::time::to_micros;
 use crate::types::charge::Charge;
 use crate::types::check_spec::CheckSpec;
 use crate::types::decision::{Decision, LimitDecision};
-use crate::types::request::{Origin, RequestId};
+use crate::types::request::{Earlier, Origin, RequestId};
 
 /// A call that waits until its limits allow the request. Created by [`Client::acquire`](crate::Client::acquire) and
 /// [`Client::acquire_all`](crate::Client::acquire_all); it does nothing until it is awaited.
@@ -187,12 +188,12 @@ impl<'a> Acquire<'a> {
     }
 
     async fn wait(&mut self, mut place: Place<'_>, until: Instant) -> Result<(Decision, Stopwatch), Error> {
-        let is_retry = self.request.as_ref().is_some_and(|id| id.is_retry);
+        let is_retry = self.request.as_ref().is_some_and(|id| id.earlier == Earlier::Call);
         let dispatcher = self.dispatcher;
         let mut polls = 0;
         let mut has_waited = false;
         let mut previous = Prospect::Speculative;
-        let mut rollback = None;
+        let mut request = self.request.clone().map(|id| dispatcher.request(id));
         loop {
             if !(place.is_turn() || is_retry && self.may_be_repeat) {
                 has_waited = true;
@@ -204,10 +205,10 @@ impl<'a> Acquire<'a> {
             }
             let asked = Stopwatch::start(dispatcher);
             let left = until.saturating_duration_since(Instant::now());
-            let mut decision = self.decide(until, has_waited, &mut rollback).await?;
+            let mut decision = self.decide(until, has_waited, request.as_mut()).await?;
             if decision.allowed {
                 place.leave((!decision.replayed).then_some(&decision));
-                return Ok((self.wait_for_slot(decision, left).await, asked));
+                return Ok((self.wait_for_slot(decision, left, request.as_ref()).await, asked));
             }
             polls += 1;
             has_waited = true;
@@ -251,12 +252,12 @@ impl<'a> Acquire<'a> {
 
     /// Sleeps until the slot that `grant` has in a leaky bucket is due. If that takes longer than `left`, as it can with
     /// a request ID or on older nodes, refunds the grant and returns a denial.
-    async fn wait_for_slot(&self, mut grant: Decision, left: Duration) -> Decision {
+    async fn wait_for_slot(&self, mut grant: Decision, left: Duration, request: Option<&Request>) -> Decision {
         let Some(delay) = grant.delay.take() else { return grant };
         let is_own = !(grant.replayed && self.has_callers_id());
         if delay > left && is_own {
             let charge = grant.take_charge();
-            match self.hold() {
+            match request.and_then(Request::hold) {
                 // A repeat that came first would hold the grant, and sleep beyond its own deadline.
                 Some(hold) => {
                     let give_up = Box::pin(Arc::clone(self.dispatcher).refund_unused(Arc::new(hold)));

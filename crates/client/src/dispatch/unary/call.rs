@@ -23,13 +23,14 @@ use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+use super::Unary;
 use super::batch::{Destination, or_status, request};
 use super::results::malformed;
 use super::route::Route;
 use super::status::{classify, is_unsent};
-use super::{Unary, micros};
 use crate::caps;
 use crate::error::{Error, ErrorKind, group_by_error};
+use crate::time::micros;
 use crate::transport::grpc::{connection_error, status_message};
 use crate::transport::pool::Peer;
 use crate::transport::rpc::{self, Encoded};
@@ -163,7 +164,7 @@ impl PooledAttempts<'_> {
 
     /// Fails if the caller has gone before any attempt may have been executed.
     fn ensure_wanted(&self) -> Result<(), Error> {
-        let is_canceled = self.unary.late.as_ref().is_some_and(|late| late.cancellation.is_canceled());
+        let is_canceled = self.unary.cancellation.as_ref().is_some_and(|it| it.is_canceled());
         if is_canceled && !self.failures.failover.may_have_run { Err(self.failures.error()) } else { Ok(()) }
     }
 

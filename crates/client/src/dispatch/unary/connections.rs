@@ -56,7 +56,7 @@ pub(crate) struct Connections {
     /// If set, it gets the calls that it can carry.
     pub(super) wire: Option<Arc<dyn Wire>>,
     /// Whether a response has shown that the cluster has request IDs.
-    pub(super) has_request_ids: AtomicBool,
+    pub(crate) has_request_ids: AtomicBool,
     /// The canceled corrections of calls without a client.
     pub(super) background: BackgroundCount,
     discovered_at: Mutex<Option<Instant>>,

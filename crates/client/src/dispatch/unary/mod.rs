@@ -1,11 +1,11 @@
 //! The calls that frames cannot carry: those with a handle or an idempotency key, and most of those with a request ID.
 //!
-//! A node stores their answers in the shards, so any node can serve a repeat. `charge` gives a call its identity, `route`
-//! finds its leader, `call` fails over unless there is a long `outage`, and `batch` shares requests between calls.
+//! A node stores their answers in the shards, so any node can serve a repeat. `route` finds a call's leader, `call`
+//! fails over unless there is a long `outage`, and `batch` shares requests between calls. A call that charges comes from a
+//! [`Request`](super::request::Request).
 
 mod batch;
 mod call;
-mod charge;
 mod connections;
 mod outage;
 mod results;
@@ -16,46 +16,34 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use quorate_core::Amounts;
 use quorate_proto::v1::{self, batched_call::Method};
 
 pub(crate) use self::call::Caller;
-use self::charge::Identity;
 pub(crate) use self::connections::{Connections, Fake, FakeNodes};
+pub(super) use self::results::adjusted;
 pub(super) use self::route::KnownHandles;
 use super::Dispatcher;
-use super::late_answer::Late;
 use crate::caps;
 use crate::error::{Error, ErrorKind};
-use crate::time::to_micros;
+use crate::queue::reply::Cancellation;
 use crate::types::charge::StoredCharge;
-use crate::types::check_spec::{CheckSpec, Limit, limit};
 use crate::types::decision::Decision;
-use crate::types::request::{Origin, RequestId};
-use crate::types::results::{Adjusted, Checked, Handle, Reserved, Settled};
+use crate::types::results::{Checked, Handle, Settled};
 
 /// The settings of a unary call.
 #[derive(Clone)]
 pub(crate) struct Unary {
-    connections: Arc<Connections>,
+    pub(super) connections: Arc<Connections>,
     /// A client of the same principal, whose topology, frames and denial cache the call uses.
     pub(crate) dispatcher: Option<Arc<Dispatcher>>,
     pub(crate) caller: Caller,
+    /// The key of a peek, or of a call with a handle.
     pub(crate) idempotency_key: Option<Arc<str>>,
-    pub(crate) request_id: Option<Arc<str>>,
-    pub(crate) request_ttl: Option<Duration>,
-    pub(crate) is_retry: bool,
-    /// `None` keeps the denials of generated request IDs, while there is memory for them.
-    pub(crate) keeps_denials: Option<bool>,
     /// Whether the latest answer was replayed.
     pub(crate) replayed: Arc<AtomicBool>,
-    pub(crate) generates_keys: bool,
-    /// The text of the generated request ID, if the caller has chosen it in order to give it up.
-    generated_id: Option<Arc<str>>,
-    attempt: Option<v1::Attempt>,
-    /// Set if the call goes on without its caller, so that a late grant can be refunded.
-    pub(super) late: Option<Late>,
+    /// Once this is set, the call is sent only if it may have been executed.
+    pub(super) cancellation: Option<Arc<Cancellation>>,
     pub(crate) deadline: Duration,
     /// The call's whole wait, if the caller has not chosen it. The call then fails at once in a longer outage.
     pub(crate) default_wait: Option<Duration>,
@@ -82,111 +70,16 @@ impl Unary {
             dispatcher: None,
             caller: Caller::Builder,
             idempotency_key: None,
-            request_id: None,
-            request_ttl: None,
-            is_retry: false,
-            keeps_denials: None,
             replayed: Arc::default(),
-            generates_keys: true,
-            generated_id: None,
-            attempt: None,
-            late: None,
+            cancellation: None,
             deadline: caps::LIMITS_TIMEOUT,
             default_wait: None,
         }
     }
 
-    pub(crate) fn with_id(mut self, id: &RequestId) -> Unary {
-        match id.origin {
-            Origin::Caller => self.request_id = Some(Arc::clone(&id.text)),
-            Origin::IdempotencyKey => self.idempotency_key = Some(Arc::clone(&id.text)),
-            Origin::Generated => self.generated_id = id.attempt.map(|_| Arc::clone(&id.text)),
-        }
-        let keeps_denials = Some(id.keeps_denial);
-        Unary { request_ttl: id.ttl, is_retry: id.is_retry, keeps_denials, attempt: id.attempt, ..self }
-    }
-
-    pub(crate) async fn check(&self, call: v1::LimitsCheckRequest) -> Result<Checked, Error> {
-        let method = |identity: Identity| {
-            let (request, idempotency_key) = identity.into_wire();
-            let call = v1::LimitsCheckRequest { idempotency_key, ..call.clone() };
-            match needs_requests(request.as_ref(), &call.limits) {
-                true => Method::CheckWithId(v1::CheckWithId { request, call: Some(call) }),
-                false => Method::Check(call),
-            }
-        };
-        // The unary calls are boxed, so that a check in a frame keeps a small future.
-        if call.peek {
-            let peek = Box::pin(self.call::<v1::LimitsCheckResponse>(method(Identity::Key(self.key()?))));
-            let response = peek.await.map_err(|error| error.charged(false))?;
-            return self.checked(&call, (response, false));
-        }
-        let mut charge = self.charge()?;
-        if let Some(decision) = charge.try_precheck(&call.limits, call.max_delay_us).await {
-            return Ok(Checked { decision, refund: None, permit: None });
-        }
-        let checked = match charge.try_frame(&call).await {
-            Some(decision) => Checked { decision, refund: None, permit: None },
-            None => self.checked(&call, Box::pin(charge.send::<v1::LimitsCheckResponse>(method)).await?)?,
-        };
-        charge.remember_denials(&checked.decision);
-        let stored = match (&checked.refund, charge.into_request()) {
-            (Some(handle), _) => StoredCharge::Handle(handle.clone()),
-            (None, None) => StoredCharge::Unrefundable,
-            (None, request) => StoredCharge::Check(v1::CheckWithId { request, call: Some(call) }),
-        };
-        Ok(Checked { decision: checked.decision.stored_as(stored), ..checked })
-    }
-
-    /// The box keeps this future out of checks, and out of other crates.
-    #[inline(never)]
-    pub(crate) fn reserve(&self, call: v1::ReserveRequest) -> BoxFuture<'_, Result<Reserved, Error>> {
-        Box::pin(async move {
-            let method = |identity: Identity| {
-                let (request, idempotency_key) = identity.into_wire();
-                let call = v1::ReserveRequest { idempotency_key, ..call.clone() };
-                match needs_requests(request.as_ref(), &call.limits) {
-                    true => Method::ReserveWithId(v1::ReserveWithId { request, call: Some(call) }),
-                    false => Method::Reserve(call),
-                }
-            };
-            let mut charge = self.charge()?;
-            if let Some(decision) = charge.try_precheck(&call.limits, call.max_delay_us).await {
-                return Ok(Reserved { decision, handle: None });
-            }
-            let (response, replayed) = charge.send::<v1::ReserveResponse>(method).await?;
-            let handle = self.handle(response.handle, &call.limits);
-            let stored = handle.clone().map_or(StoredCharge::Unrefundable, StoredCharge::Handle);
-            let decision = self.decision(response.decision, replayed, response.ended)?;
-            charge.remember_denials(&decision);
-            Ok(Reserved { decision: decision.stored_as(stored), handle })
-        })
-    }
-
-    pub(crate) async fn adjust(&self, limit: Limit<'_>, units: i64) -> Result<Adjusted, Error> {
-        let call = v1::LimitsAdjustRequest {
-            policy: limit.policy.into(),
-            key: limit.key.clone(),
-            units,
-            window_us: limit.options.window.map(|window| window.0.unsigned_abs()),
-            ..Default::default()
-        };
-        let mut spec = CheckSpec::from(limit);
-        spec.validate()?;
-        let method = |identity| match identity {
-            Identity::Request(request) => {
-                Method::AdjustWithId(v1::AdjustWithId { request: Some(request), call: Some(call.clone()) })
-            }
-            Identity::Key(idempotency_key) => {
-                Method::Adjust(v1::LimitsAdjustRequest { idempotency_key, ..call.clone() })
-            }
-        };
-        let result = self.charge()?.send(method).await;
-        if let Some(dispatcher) = &self.dispatcher {
-            dispatcher.end_leases(&spec);
-        }
-        let (response, replayed) = result?;
-        results::adjusted(&response, replayed)
+    /// Sends the `method` of a peek.
+    pub(crate) async fn peek(&self, method: Method) -> Result<Checked, Error> {
+        self.checked(&[], self.call(method).await.map_err(|error| error.charged(false))?, false)
     }
 
     pub(crate) async fn settle(&self, handle: &str, actual: &Amounts) -> Result<Settled, Error> {
@@ -212,15 +105,6 @@ impl Unary {
         self.correct(Method::Refund(self.handle_request(handle)?)).await
     }
 
-    /// Refunds the check that has this call's request ID.
-    pub(crate) async fn refund_check(&self, call: v1::LimitsCheckRequest) -> Result<usize, Error> {
-        if self.request_id.is_none() {
-            return Err(Error::invalid("the refund of a check needs the request ID of that check"));
-        }
-        let request = self.charge()?.into_request();
-        self.correct(Method::RefundCheck(v1::CheckWithId { request, call: Some(call) })).await
-    }
-
     /// Runs a correction to its end, even if the returned future is dropped.
     pub(crate) async fn complete<T: Send + 'static>(&self, correction: impl Future<Output = T> + Send + 'static) -> T {
         match &self.dispatcher {
@@ -229,35 +113,26 @@ impl Unary {
         }
     }
 
-    async fn correct(&self, method: Method) -> Result<usize, Error> {
+    pub(crate) async fn correct(&self, method: Method) -> Result<usize, Error> {
         Ok(self.call::<v1::CorrectionResponse>(method).await?.changed as usize)
     }
 
-    fn checked(
+    /// Converts the response to a call with these `limits`.
+    pub(super) fn checked(
         &self,
-        call: &v1::LimitsCheckRequest,
-        (response, replayed): (v1::LimitsCheckResponse, bool),
-    ) -> Result<Checked, Error> {
-        Ok(Checked {
-            decision: self.decision(response.decision, replayed, response.ended)?,
-            refund: self.handle(response.refund_handle, &call.limits),
-            permit: self.handle(response.permit_handle, &call.limits),
-        })
-    }
-
-    fn decision(
-        &self,
-        wire: Option<v1::CheckResponse>,
+        limits: &[v1::CallerLimit],
+        response: v1::LimitsCheckResponse,
         replayed: bool,
-        ended: Option<v1::Ended>,
-    ) -> Result<Decision, Error> {
-        let mut decision = Decision { replayed, ended: ended.map(results::ended), ..results::decision(wire)? };
+    ) -> Result<Checked, Error> {
+        let ended = response.ended.map(results::ended);
+        let mut decision = Decision { replayed, ended, ..results::decision(response.decision)? };
         if let Some(dispatcher) = &self.dispatcher {
             for limit in &mut decision.limits {
                 limit.id = dispatcher.with_policy(&limit.policy, |policy| policy.id).unwrap_or_default();
             }
         }
-        Ok(decision)
+        let refund = self.handle(response.refund_handle, limits);
+        Ok(Checked { decision, refund, permit: self.handle(response.permit_handle, limits) })
     }
 
     /// Converts the handle of a grant of `limits`, and remembers its keys.
@@ -280,52 +155,16 @@ impl Unary {
     }
 
     /// Returns the caller's idempotency key, or an empty one.
-    fn key(&self) -> Result<String, Error> {
-        let max = quorate_proto::IDEMPOTENCY_KEY_BYTES;
-        match self.idempotency_key.as_deref() {
-            Some(key) if !(1..=max).contains(&key.len()) => {
-                Err(Error::invalid(format!("the idempotency key has {} bytes; it must have 1 to {max}", key.len())))
-            }
-            key => Ok(key.unwrap_or_default().to_owned()),
-        }
+    pub(crate) fn key(&self) -> Result<String, Error> {
+        let Some(key) = &self.idempotency_key else { return Ok(String::new()) };
+        validate_key(key).map(|()| key.to_string())
     }
 }
 
-/// Validates `spec`, and returns its message.
-pub(crate) fn to_wire(mut spec: CheckSpec<'_>) -> Result<v1::LimitsCheckRequest, Error> {
-    spec.validate()?;
-    let limit = |one: Limit<'_>| v1::CallerLimit::new(one.policy.to_owned(), one.key, Some(one.cost), one.options);
-    let limits = spec.limits.into_iter().map(limit).collect();
-    Ok(v1::LimitsCheckRequest {
-        limits,
-        peek: spec.peek,
-        max_delay_us: spec.max_delay.map(micros),
-        ..Default::default()
-    })
-}
-
-/// Returns the reservation of the limits in `call`.
-pub(crate) fn to_reservation(call: v1::LimitsCheckRequest, ttl: Option<Duration>) -> v1::ReserveRequest {
-    v1::ReserveRequest {
-        limits: call.limits,
-        ttl_us: ttl.map(micros),
-        max_delay_us: call.max_delay_us,
-        ..Default::default()
+pub(super) fn validate_key(key: &str) -> Result<(), Error> {
+    let max = quorate_proto::IDEMPOTENCY_KEY_BYTES;
+    if (1..=max).contains(&key.len()) {
+        return Ok(());
     }
-}
-
-/// Reverses [`to_wire`], for a call that is no peek.
-pub(crate) fn to_spec(limits: &[v1::CallerLimit], max_delay_us: Option<u64>) -> CheckSpec<'_> {
-    let limits =
-        limits.iter().map(|one| limit(&one.policy, &one.key).cost(one.cost.unwrap_or(1)).with_options(one.options()));
-    CheckSpec { max_delay: max_delay_us.map(Duration::from_micros), ..limits.collect() }
-}
-
-/// Returns whether a call must go to the service `Requests`, which the nodes that would ignore its members lack.
-fn needs_requests(request: Option<&v1::RequestId>, limits: &[v1::CallerLimit]) -> bool {
-    request.is_some() || limits.iter().any(|limit| limit.options().needs_version_5())
-}
-
-pub(super) fn micros(duration: Duration) -> u64 {
-    to_micros(duration).0.unsigned_abs()
+    Err(Error::invalid(format!("the idempotency key has {} bytes; it must have 1 to {max}", key.len())))
 }

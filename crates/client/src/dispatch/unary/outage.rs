@@ -6,10 +6,11 @@ use futures::FutureExt as _;
 use quorate_proto::v1::{self, batched_call::Method};
 use tokio::time::sleep;
 
+use super::Unary;
 use super::route::Route;
-use super::{Unary, to_spec};
 use crate::caps;
 use crate::dispatch::outage::goes_on;
+use crate::dispatch::request::to_spec;
 use crate::error::Error;
 use crate::transport::unary::Idempotency;
 
@@ -72,8 +73,13 @@ impl Unary {
 
     /// Returns a call whose result no caller gets.
     fn detached(&self, method: Method, timeout: Duration) -> impl Future<Output = ()> + Send + 'static {
-        let unary =
-            Unary { default_wait: None, deadline: timeout, late: None, replayed: Default::default(), ..self.clone() };
+        let unary = Unary {
+            default_wait: None,
+            deadline: timeout,
+            cancellation: None,
+            replayed: Default::default(),
+            ..self.clone()
+        };
         async move {
             if let Err(error) = unary.exchange(Idempotency::Idempotent, timeout, Some(method)).await {
                 tracing::debug!(%error, "a call in the background has failed");

@@ -77,7 +77,7 @@ pub(super) fn ended(wire: v1::Ended) -> Ended {
     Ended { cause, charged: wire.charged }
 }
 
-pub(super) fn adjusted(wire: &v1::LimitsAdjustResponse, replayed: bool) -> Result<Adjusted, Error> {
+pub(crate) fn adjusted(wire: &v1::LimitsAdjustResponse, replayed: bool) -> Result<Adjusted, Error> {
     Ok(Adjusted {
         replayed,
         credits: wire.credits,

@@ -3,38 +3,45 @@
 //! A call with a request ID and an attempt number *holds* the grant that it receives. The cluster refunds the grant when its
 //! last holder gives up, and never charges an attempt afterward. So the client needs neither the call's answer, nor to know
 //! whether another process has served a repeat.
-//!
-//! Invariant: a call that fails without `may_have_charged` holds nothing.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use quorate_core::ShardVersion;
-use quorate_proto::v1::{self, give_up_request::Call};
 
-use super::Dispatcher;
-use super::unary::micros;
+use super::life_cycle::{Action, Event};
+use super::{Call, Request};
 use crate::Error;
+use crate::dispatch::Dispatcher;
 use crate::types::charge::StoredCharge;
-use crate::types::request::RequestId;
+use crate::types::request::Origin;
 
-/// Returns the hold that the attempt of `id` has on the grant of `call`.
-pub(crate) fn hold_on_check(id: &RequestId, call: v1::LimitsCheckRequest) -> StoredCharge {
-    hold(Call::Check(v1::CheckWithId { request: Some(to_wire(id)), call: Some(call) }))
+impl Request {
+    /// Returns the call's hold on the grant of the caller's ID, if the cluster has holders.
+    pub(crate) fn hold(&self) -> Option<StoredCharge> {
+        (self.id.attempt.is_some() && self.id.origin == Origin::Caller).then(|| self.hold_on(self.call.clone()))
+    }
+
+    pub(super) fn hold_on(&self, call: Call) -> StoredCharge {
+        if quorate_core::planted!(GiveUpNamesFirstId) && self.id.origin == Origin::Caller {
+            return call.into_hold(self.id.to_wire(&self.id.text, false));
+        }
+        call.into_hold(self.id.to_wire(&self.text, false))
+    }
+
+    /// Handles an `event` after which nothing is sent but a give-up.
+    pub(super) fn conclude(&mut self, event: Event) {
+        if let (Action::GiveUp, Some(dispatcher)) = (self.life.on(event), &self.unary.dispatcher) {
+            dispatcher.give_up(Arc::new(self.hold_on(self.call.clone())));
+        }
+    }
 }
 
-/// Like [`hold_on_check`], for a reservation.
-pub(crate) fn hold_on_reservation(id: &RequestId, call: v1::ReserveRequest) -> StoredCharge {
-    hold(Call::Reserve(v1::ReserveWithId { request: Some(to_wire(id)), call: Some(call) }))
-}
-
-fn hold(call: Call) -> StoredCharge {
-    StoredCharge::Hold(v1::GiveUpRequest { call: Some(call) })
-}
-
-fn to_wire(id: &RequestId) -> v1::RequestId {
-    v1::RequestId { id: id.text.to_string(), ttl_us: id.ttl.map(micros), retry: false, attempt: id.attempt }
+impl Drop for Request {
+    fn drop(&mut self) {
+        self.conclude(Event::Drop);
+    }
 }
 
 impl Dispatcher {
@@ -44,13 +51,9 @@ impl Dispatcher {
         routes.as_ref().is_some_and(|routes| routes.topology.cluster_version >= ShardVersion::HOLDERS.get())
     }
 
-    pub(super) fn attempt_number(&self) -> u64 {
-        self.attempt_numbers.lock().unwrap_or_else(PoisonError::into_inner).seed()
-    }
-
     /// Gives up `hold` in the background.
-    pub(super) fn give_up(self: &Arc<Self>, hold: impl Into<Arc<StoredCharge>>) {
-        self.background_refunds.spawn(Arc::clone(self).refund_unused(hold.into()).boxed());
+    fn give_up(self: &Arc<Self>, hold: Arc<StoredCharge>) {
+        self.background_refunds.spawn(Arc::clone(self).refund_unused(hold).boxed());
     }
 
     /// Refunds `charge` for a caller. If it is a hold and the cluster is unavailable, goes on in the background, because a

@@ -5,20 +5,22 @@
 //! that. One in another process can still be served just before the refund.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use quorate_core::key::route;
 use tokio::time::{Instant, timeout_at};
 
-use super::Dispatcher;
-use super::background::Detachable;
-use super::request::Request;
+use super::life_cycle::Cleanup;
+use super::{Request, to_spec};
+use crate::dispatch::Dispatcher;
+use crate::dispatch::background::Detachable;
 use crate::queue::reply::Cancellation;
-use crate::types::request::{Origin, RequestId};
+use crate::types::request::Origin;
 use crate::{Decision, Error, ErrorKind, caps};
 
 /// The state of a call that outlives its caller.
-#[derive(Clone)]
 pub(super) struct Late {
     /// The caller's deadline.
     pub(super) abandoned_at: Instant,
@@ -26,60 +28,54 @@ pub(super) struct Late {
     pub(super) cancellation: Arc<Cancellation>,
 }
 
+type Answer = Result<Decision, Error>;
+/// A call in flight. Dropping it refunds what the cluster still grants.
+type LateGrant<'a> = Detachable<Answer, Box<dyn FnOnce(BoxFuture<'static, Answer>) + Send + 'a>>;
+
 impl Dispatcher {
-    /// Runs `request` until `deadline`, and returns what `finish` makes of its result. Unless that is a grant, or if the
-    /// future is dropped, refunds what the cluster still grants. Afterwards `id` is the successor that has the answer.
-    pub(super) async fn run_and_refund_if_late(
-        self: &Arc<Self>,
-        mut request: Request,
-        id: &mut RequestId,
+    /// Runs a copy of `original` until `deadline`, and leaves that in `late_grant`.
+    pub(super) async fn run_detachable<'a>(
+        self: &'a Arc<Self>,
+        original: &Request,
+        max_delay: Option<Duration>,
         deadline: Instant,
-        finish: impl FnOnce(Result<Decision, Error>) -> Result<Decision, Error>,
-    ) -> Result<Decision, Error> {
-        let shared = shared_name(&request);
+        late_grant: &mut Option<LateGrant<'a>>,
+    ) -> Answer {
+        let shared = shared_name(original);
         // A repeat must not be served on a grant that this client is about to refund.
         if let Some(mut refund) = shared.as_ref().and_then(|name| self.late_requests.latest(name))
             && timeout_at(deadline, refund.changed()).await.is_err()
         {
-            return finish(Err(no_response()));
+            return Err(no_response());
         }
-        let late = Late { abandoned_at: deadline, cancellation: Arc::default() };
-        let cancellation = Arc::clone(&late.cancellation);
+        let cancellation = Arc::<Cancellation>::default();
+        let mut request = Request::new(original.unary.clone(), original.id.clone());
+        request.call = original.call.clone();
+        request.late = Some(Late { abandoned_at: deadline, cancellation: Arc::clone(&cancellation) });
         let run = async move {
-            let decision = request.run(deadline + caps::BACKGROUND_REFUND_TIMEOUT, Some(late)).await?;
-            Ok((decision, request.id.clone()))
+            let (limits, until) = (request.call.limits().to_vec(), deadline + caps::BACKGROUND_REFUND_TIMEOUT);
+            Ok(request.run(&mut to_spec(&limits, max_delay), until, Cleanup::Never).await?.decision)
         };
-        let mut run = Detachable::new(run.boxed(), move |rest| {
+        let detach = move |rest| {
             if quorate_core::planted!(RefusedCallSentLater) {
                 return self.refund_late_grant(shared, rest);
             }
             cancellation.cancel();
             self.refund_late_grant(shared, rest);
-        });
-        let result = timeout_at(deadline, &mut run).await.unwrap_or_else(|_| Err(no_response()));
-        let result = finish(result.map(|(decision, answered)| {
-            *id = answered;
-            decision
-        }));
-        if let Ok(Decision { allowed: true, .. }) = result {
-            run.cancel();
-        }
-        result
+        };
+        let run = late_grant.insert(Detachable::new(run.boxed(), Box::new(detach)));
+        timeout_at(deadline, run).await.unwrap_or_else(|_| Err(no_response()))
     }
 
     /// Waits in the background for the answer to a call whose caller has gone, and refunds a grant.
-    fn refund_late_grant(
-        self: &Arc<Self>,
-        shared: Option<Box<[u8]>>,
-        answer: impl Future<Output = Result<(Decision, RequestId), Error>> + Send + 'static,
-    ) {
+    fn refund_late_grant(self: &Arc<Self>, shared: Option<Box<[u8]>>, answer: BoxFuture<'static, Answer>) {
         let is_shared = shared.is_some();
         let earlier = shared.as_ref().and_then(|name| self.late_requests.latest(name));
         let pending = shared.map(|name| self.late_requests.start(vec![name]));
         let dispatcher = Arc::clone(self);
         self.background_refunds.spawn(Box::pin(async move {
             // A replay may be the grant of another call, which has been served.
-            if let Ok((Decision { stored: Some(stored), replayed, .. }, _)) = answer.await
+            if let Ok(Decision { stored: Some(stored), replayed, .. }) = answer.await
                 && !(replayed && is_shared)
             {
                 dispatcher.refund_unused(stored).await;
@@ -95,7 +91,7 @@ impl Dispatcher {
 
 /// Returns what the repeats of a call have in common, or `None` if the client has generated its ID.
 fn shared_name(Request { id, call, .. }: &Request) -> Option<Box<[u8]>> {
-    let route = route(call.limits[0].key.as_bytes());
+    let route = route(call.limits()[0].key.as_bytes());
     (id.origin != Origin::Generated).then(|| [&route.len().to_le_bytes(), route, id.text.as_bytes()].concat().into())
 }
 

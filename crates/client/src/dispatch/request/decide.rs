@@ -1,0 +1,121 @@
+//! Decides a client's check or reservation that has a request ID.
+//!
+//! The call waits for the topology, obeys the circuit breaker and falls back as one without an ID does. Neither a lease nor the
+//! denial cache may answer, because a repeat must get its grant.
+
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::life_cycle::{Cleanup, Ending, Event};
+use super::{Call, Request, to_wire};
+use crate::dispatch::{Dispatcher, response_timeout};
+use crate::local::fallback::{Fallback, FallbackOptions};
+use crate::telemetry::observe;
+use crate::time::to_duration;
+use crate::types::request::{CallerKind, Origin, RequestId};
+use crate::{CheckSpec, Decision, Error, caps};
+
+impl Dispatcher {
+    pub(crate) fn request(self: &Arc<Self>, id: RequestId) -> Request {
+        Request::new(self.unary(None), id)
+    }
+
+    /// Decides a check, or the reservation that `options` describe, and finishes it. `timeout` is the caller's own, if any.
+    pub(crate) async fn decide_request(
+        self: &Arc<Self>,
+        request: &mut Request,
+        mut spec: CheckSpec<'_>,
+        timeout: Option<Duration>,
+        options: FallbackOptions,
+    ) -> Result<Decision, Error> {
+        let start = observe::start_timer();
+        let has_fallback = self.may_allow(&spec, options);
+        let default_timeout = if has_fallback { self.deadline } else { self.deadline.max(caps::LIMITS_TIMEOUT) };
+        let deadline = Instant::now() + timeout.map_or(default_timeout, response_timeout);
+        // The longer default outlasts an election, so it outwaits an open breaker too.
+        let obeys_breaker = has_fallback || timeout.is_some();
+        request.unary.default_wait = (options.reserve.is_some() && !obeys_breaker).then_some(default_timeout);
+        let mut late_grant = None;
+        let result = async {
+            self.admit_request(&mut spec, deadline, obeys_breaker).await?;
+            let _guard = self.enter(deadline).await?;
+            request.call = match (to_wire(&mut spec)?, options.reserve) {
+                (check, None) => Call::Check(check),
+                (check, Some(ttl)) => Call::reservation(check, Some(to_duration(ttl))),
+            };
+            match self.number_attempt(&mut request.id, spec.late.is_some()) {
+                Some(cleanup) => Ok(request.run(&mut spec, deadline, cleanup).await?.decision),
+                None => Box::pin(self.run_detachable(request, spec.max_delay, deadline, &mut late_grant)).await,
+            }
+        };
+        let result = result.await.map_err(|error| request.life.earlier().cover(error));
+        if obeys_breaker && result.as_ref().is_err_and(|error| error.kind().is_unavailable()) {
+            // The circuit breakers do not see the failures of unary calls.
+            spec.limits.iter().for_each(|limit| self.peek_in_background(limit.clone(), Instant::now() + self.deadline));
+        }
+        // A unary call reports failed TLS handshakes as an outage, but a refusal must not fail open.
+        let is_refused = result.is_err() && self.engine.endpoint_errors.is_refused();
+        let fallback = if is_refused { Some(Fallback::FailClosed) } else { options.fallback };
+        let result = self.finish_check(&mut spec, FallbackOptions { fallback, ..options }, start, result);
+        let ending = match &result {
+            Ok(decision) if decision.allowed => Ending::Served,
+            Ok(_) => Ending::Denied,
+            Err(error) => Ending::Failed { may_have_charged: error.may_have_charged() },
+        };
+        if let (Some(late_grant), Ending::Served) = (late_grant, ending) {
+            late_grant.cancel();
+        }
+        request.conclude(Event::Finish(ending));
+        result
+    }
+
+    /// Validates the call, and waits until it may be sent.
+    async fn admit_request(
+        &self,
+        spec: &mut CheckSpec<'_>,
+        deadline: Instant,
+        obeys_breaker: bool,
+    ) -> Result<(), Error> {
+        spec.validate()?;
+        if self.engine.close.is_closed() {
+            return Err(Error::closed());
+        }
+        self.wait_for_topology(deadline).await?;
+        if spec.late.is_some() && self.takes_permit(spec) {
+            return Err(Error::invalid(
+                "repeats of a request ID would share one permit; check the concurrency limit separately, without an ID",
+            ));
+        }
+        match self.breaker_error(spec) {
+            Some(error) if obeys_breaker && !self.has_long_deadline(deadline) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives the call a number if it may give up or move on; any other pins its charge, which takes no memory. The caller has
+    /// asked to refund a late grant if `is_wanted`. Returns `None` if only the [late answer](super::late_answer) can do that.
+    fn number_attempt(&self, id: &mut RequestId, is_wanted: bool) -> Option<Cleanup> {
+        let refunds_if_late = is_wanted || id.origin == Origin::Generated;
+        if !self.has_holders() || id.origin == Origin::IdempotencyKey {
+            id.attempt = None;
+            return (!refunds_if_late).then_some(Cleanup::Never);
+        }
+        // Only a number's creator gives it up.
+        if id.caller == CallerKind::Gateway && id.attempt.is_some() {
+            return Some(Cleanup::Never);
+        }
+        if id.attempt.is_none() && (refunds_if_late || id.charges_if_refunded || id.skips_denials) {
+            id.number(self.attempt_numbers.lock().unwrap_or_else(PoisonError::into_inner).seed());
+        }
+        if quorate_core::planted!(RefusedCallSentLater) && refunds_if_late {
+            return None;
+        }
+        Some(match refunds_if_late {
+            true => Cleanup::LateGrants,
+            false if id.skips_denials => Cleanup::Rollback,
+            false => Cleanup::Never,
+        })
+    }
+}

@@ -1,0 +1,235 @@
+//! Runs the calls that charge under a request ID or an idempotency key.
+//!
+//! A [`Request`] performs the actions of its `life_cycle`, which makes all decisions. A frame serves the usual case: the first
+//! use of a check's ID, with keys that no split can divide. A unary call serves all others, and reaches the same record.
+//!
+//! - `call` has the messages, and `frame` the two paths that need none.
+//! - `decide` adds what a client's call has beyond one of [`Limits`](crate::limits::Limits): the circuit breaker and the fallback.
+//! - `give_up` ends unused grants, and `late_answer` does so in an older cluster.
+
+mod call;
+mod decide;
+mod frame;
+mod give_up;
+mod late_answer;
+mod life_cycle;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use prost::Message;
+use quorate_proto::v1::{self, batched_call::Method};
+use tokio::time::Instant;
+
+pub(crate) use self::call::{Call, to_spec, to_wire};
+use self::frame::may_lack_rollback;
+use self::late_answer::Late;
+use self::life_cycle::{Action, Cleanup, Event, LifeCycle, MovesOn, Name, Path, Terms};
+use super::unary::{Unary, validate_key};
+use crate::transport::unary::{Idempotency, random_key};
+use crate::types::charge::StoredCharge;
+use crate::types::request::{CallerKind, Earlier, Ended, Origin, RequestId, successor};
+use crate::types::results::{Adjusted, Checked};
+use crate::{CheckSpec, Error, Limit, caps};
+
+/// One call, or all attempts of a waiting one. It owns its data, so that its give-up can outlive its caller.
+pub(crate) struct Request {
+    unary: Unary,
+    id: RequestId,
+    /// The text that is sent: the caller's, the successor that the call has reached, or a generated one.
+    text: Arc<str>,
+    successors: u32,
+    call: Call,
+    life: LifeCycle,
+    /// Set if the call goes on without its caller, so that a late grant can be refunded.
+    late: Option<Late>,
+    /// The time at which the call started under `text`, and its deadline.
+    started: Instant,
+    deadline: Instant,
+}
+
+impl Request {
+    pub(crate) fn new(unary: Unary, id: RequestId) -> Request {
+        let (text, life, now) = (Arc::clone(&id.text), LifeCycle::new(id.earlier), Instant::now());
+        Request { unary, id, text, successors: 0, call: Call::default(), life, late: None, started: now, deadline: now }
+    }
+
+    /// Sends `call`, which has the limits of `spec`, within the deadline of the unary call.
+    pub(crate) async fn check(mut self, call: Call, mut spec: CheckSpec<'_>) -> Result<Checked, Error> {
+        self.call = call;
+        self.run(&mut spec, self.started + self.unary.deadline, Cleanup::Never).await
+    }
+
+    pub(crate) async fn adjust(mut self, limit: Limit<'_>, units: i64) -> Result<Adjusted, Error> {
+        let call = call::adjustment(&limit, units);
+        let mut spec = CheckSpec::from(limit);
+        spec.validate()?;
+        self.start(Path::Unary, self.started + self.unary.deadline, Cleanup::Never)?;
+        let result = loop {
+            match self.send(|request, key| call::adjust_method(&call, request, key)).await {
+                Ok((response, replayed)) => break super::unary::adjusted(&response, replayed),
+                Err(error) => match self.life.on(Event::Failure(error)) {
+                    Action::Fail(error) => break Err(error),
+                    Action::SendAsKey => self.forget_request_ids(),
+                    action => debug_assert!(matches!(action, Action::Send(Path::Unary)), "{action:?}"),
+                },
+            }
+        };
+        if let Some(dispatcher) = &self.unary.dispatcher {
+            dispatcher.end_leases(&spec);
+        }
+        result
+    }
+
+    /// Returns the answer to the ID, or to the first of its successors that the caller accepts.
+    async fn run(&mut self, spec: &mut CheckSpec<'_>, until: Instant, cleanup: Cleanup) -> Result<Checked, Error> {
+        let mut action = self.start(Path::Precheck, until, cleanup)?;
+        loop {
+            let result = match action {
+                Action::Send(Path::Precheck) => self.precheck(spec).await.map(Ok),
+                Action::Send(Path::Frame) => self.send_frame(spec).await,
+                // Boxed, so that a check in a frame keeps a small future.
+                Action::Send(Path::Unary) => Some(Box::pin(self.send_unary()).await),
+                Action::SendAsKey => {
+                    self.forget_request_ids();
+                    Some(Box::pin(self.send_unary()).await)
+                }
+                Action::MoveOn => {
+                    self.move_on();
+                    action = self.start(Path::Precheck, until, cleanup)?;
+                    continue;
+                }
+                Action::Fail(error) => return Err(error),
+                Action::Return | Action::GiveUp | Action::Nothing => unreachable!("{action:?} sends nothing"),
+            };
+            action = match result {
+                None => self.life.on(Event::Skipped),
+                Some(Err(error)) => self.life.on(Event::Failure(error)),
+                Some(Ok(checked)) => match self.life.on(self.answer(&checked)) {
+                    Action::Return => return Ok(self.with_charge(checked)),
+                    action => action,
+                },
+            };
+        }
+    }
+
+    /// Names the call, validates that name, and starts the life cycle under it.
+    fn start(&mut self, first: Path, until: Instant, cleanup: Cleanup) -> Result<Action, Error> {
+        let id = &self.id;
+        let is_numbered = id.attempt.is_some();
+        // A generated name is a key until a response has shown that the cluster has request IDs.
+        let has_request_ids = is_numbered || self.unary.connections.has_request_ids.load(Ordering::Relaxed);
+        let name = match (id.origin, id.keeps_denial) {
+            (Origin::Caller, _) => Name::Supplied,
+            (Origin::Generated, None) if has_request_ids => Name::GeneratedWithDenial,
+            (Origin::Generated, _) if has_request_ids => Name::Generated,
+            _ => Name::Key,
+        };
+        match id.origin {
+            Origin::Generated => self.text = random_key()?.into(),
+            Origin::IdempotencyKey => validate_key(&id.text)?,
+            Origin::Caller | Origin::Unnamed => {}
+        }
+        self.started = Instant::now();
+        self.unary.deadline = until.saturating_duration_since(self.started).min(caps::LIMITS_TIMEOUT_MAX);
+        self.deadline = self.started + self.unary.deadline;
+        if name != Name::Key {
+            id.to_wire(&self.text, false).retention().map_err(|problem| Error::invalid(problem.to_string()))?;
+            // A resend after the record has expired would be charged again.
+            self.deadline = id.ttl.map_or(self.deadline, |ttl| self.deadline.min(self.started + ttl / 2));
+        }
+        let moves_on = MovesOn {
+            if_superseded: is_numbered && id.caller != CallerKind::Gateway,
+            after_refund: id.charges_if_refunded,
+            after_denial: id.skips_denials,
+        };
+        Ok(self.life.on(Event::Start(Terms { name, first, is_numbered, cleanup, moves_on })))
+    }
+
+    fn forget_request_ids(&self) {
+        self.unary.connections.has_request_ids.store(false, Ordering::Relaxed);
+    }
+
+    fn move_on(&mut self) {
+        if quorate_core::planted!(SuccessorPerAttempt)
+            && let Some(attempt) = &self.id.attempt
+        {
+            self.text = format!("{}:{}", self.text, attempt.number).into();
+        }
+        self.text = successor(&self.text);
+        self.successors += 1;
+        if let Some(attempt) = &mut self.id.attempt {
+            // Each repeat visits all predecessors, so a customer who never stops asking must not add to them forever.
+            attempt.after_lapsed_denial &= self.successors < caps::LAPSED_DENIALS;
+        }
+    }
+
+    fn answer(&self, Checked { decision, .. }: &Checked) -> Event {
+        if decision.allowed {
+            return Event::Grant {
+                is_refunded_in_full: decision.ended.as_ref().is_some_and(Ended::is_refunded_in_full),
+            };
+        }
+        self.remember_denials(decision);
+        let may_lack_rollback = may_lack_rollback(self.call.limits(), decision);
+        Event::Denial { is_replayed: decision.replayed, may_lack_rollback }
+    }
+
+    /// Gives a grant the means to correct its charge.
+    fn with_charge(&mut self, mut checked: Checked) -> Checked {
+        if !checked.decision.allowed {
+            return checked;
+        }
+        let is_middleware = self.id.caller == CallerKind::Middleware;
+        let is_shared = is_middleware && self.id.attempt.is_none() && checked.decision.replayed;
+        // A waiting call may still have to give up.
+        let call = if self.id.skips_denials { self.call.clone() } else { std::mem::take(&mut self.call) };
+        let stored = match (call, &checked.refund, self.wire_id()) {
+            (call, ..) if is_middleware && self.id.attempt.is_some() => self.hold_on(call),
+            (_, Some(handle), _) => StoredCharge::Handle(handle.clone()),
+            (Call::Check(call), None, request @ Some(_)) => {
+                StoredCharge::Check(v1::CheckWithId { request, call: Some(call) })
+            }
+            _ => StoredCharge::Unrefundable,
+        };
+        // Without holders, the charge of a replay belongs to an earlier request.
+        checked.decision.charge_taken = is_shared || matches!(stored, StoredCharge::Unrefundable);
+        checked.decision.stored = Some(Arc::new(stored));
+        checked
+    }
+
+    /// Returns the request ID of the next attempt, unless the call has a key instead.
+    fn wire_id(&self) -> Option<v1::RequestId> {
+        let retry = self.life.stores_denial() || self.id.keeps_denial == Some(true);
+        (self.life.name() != Name::Key).then(|| self.id.to_wire(&self.text, retry))
+    }
+
+    async fn send_unary(&mut self) -> Result<Checked, Error> {
+        let call = self.call.clone();
+        let method = |request, key| call.into_method(request, key);
+        let (response, replayed) = match self.call {
+            Call::Check(_) => self.send(method).await?,
+            Call::Reserve(_) => {
+                let (v1::ReserveResponse { decision, handle, ended }, replayed) = self.send(method).await?;
+                (v1::LimitsCheckResponse { decision, refund_handle: handle, permit_handle: None, ended }, replayed)
+            }
+        };
+        self.unary.checked(self.call.limits(), response, replayed)
+    }
+
+    /// Sends the call that `method` makes of a request ID and a key. Also returns whether the response is a replay.
+    async fn send<A: Message + Default>(
+        &mut self,
+        method: impl FnOnce(Option<v1::RequestId>, String) -> Method,
+    ) -> Result<(A, bool), Error> {
+        // A call that may have been executed needs its answer, even if its caller has gone.
+        let may_cancel = !matches!(self.life.earlier(), Earlier::Frame(_));
+        self.unary.cancellation = self.late.as_ref().filter(|_| may_cancel).map(|it| Arc::clone(&it.cancellation));
+        let request = self.wire_id();
+        let key = if request.is_some() { String::new() } else { self.text.to_string() };
+        let is_named = self.id.origin != Origin::Unnamed;
+        let idempotency = if is_named { Idempotency::Idempotent } else { Idempotency::NonIdempotent };
+        let timeout = self.deadline.saturating_duration_since(Instant::now());
+        self.unary.call_with(idempotency, timeout, Some(method(request, key))).await
+    }
+}
