@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use pin_project_lite::pin_project;
 
+use super::bill::Bill;
 use crate::dispatch::permits::HeldPermits;
 
 pin_project! {
@@ -23,8 +24,9 @@ pin_project! {
     pub struct ResponseBody<B> {
         #[pin]
         inner: Inner<B>,
-        // The permits are only ever dropped, so a panic cannot leave them half changed.
+        // These are only ever dropped, so a panic cannot leave them half changed. The bill goes with the first chunk.
         permits: AssertUnwindSafe<Option<Box<HeldPermits>>>,
+        bill: AssertUnwindSafe<Option<Box<Bill>>>,
     }
 }
 
@@ -38,12 +40,12 @@ pin_project! {
 }
 
 impl<B> ResponseBody<B> {
-    pub(super) fn passed(body: B, permits: Option<Box<HeldPermits>>) -> Self {
-        ResponseBody { inner: Inner::Passed { body }, permits: AssertUnwindSafe(permits) }
+    pub(super) fn passed(body: B, permits: Option<Box<HeldPermits>>, bill: Option<Box<Bill>>) -> Self {
+        ResponseBody { inner: Inner::Passed { body }, permits: AssertUnwindSafe(permits), bill: AssertUnwindSafe(bill) }
     }
 
     pub(super) fn rejected(text: Bytes) -> Self {
-        ResponseBody { inner: Inner::Rejected { text }, permits: AssertUnwindSafe(None) }
+        ResponseBody { inner: Inner::Rejected { text }, permits: AssertUnwindSafe(None), bill: AssertUnwindSafe(None) }
     }
 }
 
@@ -62,7 +64,7 @@ impl<B: Body<Data = Bytes>> Body for ResponseBody<B> {
         let this = self.project();
         match this.inner.project() {
             Projected::Passed { mut body } => {
-                let frame = std::task::ready!(body.as_mut().poll_frame(cx));
+                let frame = std::task::ready!(Bill::watch(&mut this.bill.0, || body.as_mut().poll_frame(cx)));
                 let has_more = || matches!(&frame, Some(Ok(frame)) if frame.is_data()) && !body.is_end_stream();
                 if this.permits.is_some() && !has_more() {
                     this.permits.0 = None;

@@ -88,7 +88,7 @@ impl Decided {
         self.0.decided_at.elapsed()
     }
 
-    /// Returns the charge without marking it as taken. Only valid before the handler has seen the decision.
+    /// Returns the charge without marking it as taken. The handler may have it too.
     pub(super) fn charge(&self) -> Option<Charge> {
         Charge::from_decision(&self.0.decision)
     }

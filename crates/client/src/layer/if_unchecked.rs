@@ -12,15 +12,15 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http::header::{ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, COOKIE, ORIGIN, VARY};
-use http::{HeaderValue, Method, Request, Response};
+use http::{Method, Request, Response};
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::RateLimitLayer;
 use super::body::ResponseBody;
 use super::rules::Verdict;
 use super::seen::{Mark, Seen};
 use super::service::ResponseFuture;
+use super::{RateLimitLayer, grpc};
 use crate::identity::Parts;
 use crate::telemetry::setup::{self, SetupLog};
 
@@ -39,15 +39,13 @@ impl IfUncheckedLayer {
 
     /// Checks a request that has been answered with `response`. Returns the rejection to send in its place, if any.
     async fn check<R>(&self, request: &Parts, seen: Seen, response: &mut Response<R>) -> Option<Response<Bytes>> {
-        let (status, rules) = (response.status(), &self.limits.rules);
-        let grpc_status = response.headers().get("grpc-status").map(HeaderValue::as_bytes);
-        let has_failed = status.as_u16() >= 400 || grpc_status.is_some_and(|code| code != b"0");
-        let is_served = status.is_success() && !has_failed;
+        let (status, rules) = (grpc::status(response.headers()).unwrap_or(response.status()), &self.limits.rules);
+        let (is_served, has_failed) = (status.is_success(), status.as_u16() >= 400);
         if is_served && is_preflight(request) {
             return None;
         }
         // An inner layer may stand before authentication too.
-        let is_refused = matches!(status.as_u16(), 401 | 403) || matches!(grpc_status, Some(b"7" | b"16"));
+        let is_refused = matches!(status.as_u16(), 401 | 403);
         if seen != Seen::Never && !is_refused {
             if seen == Seen::WithoutPolicy && is_served {
                 self.warn(request);
@@ -156,7 +154,7 @@ where
                     Err(_) => {}
                 }
             }
-            Ok(result?.map(|body| ResponseBody::passed(body, None)))
+            Ok(result?.map(|body| ResponseBody::passed(body, None, None)))
         }))
     }
 }

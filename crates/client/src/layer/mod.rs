@@ -53,6 +53,7 @@
 //! # drop(server) }
 //! ```
 
+mod bill;
 mod body;
 mod cost;
 mod decided;
@@ -75,7 +76,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Response;
+use http::{Response, StatusCode};
 use quorate_core::Floor;
 use tower_layer::Layer;
 
@@ -236,6 +237,29 @@ impl RateLimitLayer {
     #[must_use]
     pub fn request_id<I: Into<RequestId>>(self, id: impl Fn(&Parts) -> Option<I> + Send + Sync + 'static) -> Self {
         self.with(|rules| rules.request_id = Some(Arc::new(move |request| id(request)?.into().escaped())))
+    }
+
+    /// Refunds the requests whose status `is_refunded` selects, in the background. By default every status is billed, except
+    /// that of a [replay](Self::request_id) from 400 up.
+    ///
+    /// An error or a panic of the service counts as 500, and so does a body that fails before its first chunk. A gRPC status
+    /// counts as its HTTP equivalent. Put a timeout layer inside this one, so that its response counts too.
+    ///
+    /// ```
+    /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
+    /// let layer = layer.refund_on(|status| status.is_server_error() || status == 408);
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn refund_on(self, is_refunded: impl Fn(StatusCode) -> bool + Send + Sync + 'static) -> Self {
+        self.with(|rules| rules.refund_on = Some(Arc::new(is_refunded)))
+    }
+
+    /// Refunds a request that is dropped before its first chunk, as by a timeout layer outside this one. A caller that hangs up
+    /// looks the same, so it can then start work for free. By default, a request that has reached the service stays billed.
+    #[must_use]
+    pub fn refund_if_canceled(self) -> Self {
+        self.with(|rules| rules.refunds_if_canceled = true)
     }
 
     /// Sets the cost of a request in units: a constant, or a closure that takes the request. The default is 1. It

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Response;
+use http::{Response, StatusCode};
 use quorate_core::{Floor, Mode, PolicyDef, PolicyVersion};
 use tokio::time::Instant;
 
@@ -26,6 +26,7 @@ use crate::identity::{Identify, NO_PEER_ADVICE, Parts, bound_key};
 use crate::local::fallback::{Fallback, fail_open_decision};
 use crate::telemetry::log_sampler::LogSampler;
 use crate::transport::wall;
+use crate::types::charge::Charge;
 use crate::types::check_spec::{CheckSpec, Limit, limit};
 use crate::types::decision::{Decision, LimitDecision};
 use crate::types::request::RequestId;
@@ -82,6 +83,8 @@ pub(super) struct Rules {
     pub(super) others: Vec<Rule>,
     pub(super) cost: Arc<dyn RequestCost>,
     pub(super) request_id: Option<Arc<ChooseRequestId>>,
+    pub(super) refund_on: Option<Arc<dyn Fn(StatusCode) -> bool + Send + Sync>>,
+    pub(super) refunds_if_canceled: bool,
     pub(super) missing: MissingKey,
     pub(super) dialects: Vec<Dialect>,
     pub(super) on_denied: Option<Arc<OnDenied>>,
@@ -131,6 +134,8 @@ impl Rules {
             others: Vec::new(),
             cost: Arc::new(1),
             request_id: None,
+            refund_on: None,
+            refunds_if_canceled: false,
             missing: MissingKey::default(),
             dialects: vec![Dialect::XRateLimit],
             on_denied: None,
@@ -351,8 +356,8 @@ impl Rules {
         add_headers(&self.dialects, decided, decided.age(), window, wall::now, response);
     }
 
-    /// Returns the guard that refunds a request if it ends before it reaches the service.
-    pub(super) fn refund_guard(&self, decided: &Decided) -> RefundGuard {
-        RefundGuard::new(&self.client.dispatcher, decided.charge())
+    /// Returns the guard that refunds `charge` when it is dropped.
+    pub(super) fn refund_guard(&self, charge: Option<Charge>) -> RefundGuard {
+        RefundGuard::new(&self.client.dispatcher, charge)
     }
 }

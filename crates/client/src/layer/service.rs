@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
-use http::{Request, Response};
+use http::{Request, Response, StatusCode};
 use tower_service::Service;
 
+use super::bill::Bill;
 use super::body::ResponseBody;
+use super::grpc;
 use super::rules::{Rules, Verdict};
 
 /// A service that checks a rate limit before it calls the inner service. Created by
@@ -76,17 +78,23 @@ where
                 if !wait.is_zero() {
                     // Drop the ready instance, so that other requests can use its capacity during the delay.
                     inner = inner.clone();
-                    let guard = rules.refund_guard(decided);
+                    let guard = rules.refund_guard(decided.charge());
                     tokio::time::sleep(*wait).await;
                     poll_fn(|cx| inner.poll_ready(cx)).await?;
                     guard.keep();
                 }
             }
-            let mut response = inner.call(Request::from_parts(parts, body)).await?;
+            let mut bill = passed.as_ref().and_then(|(decided, _)| Bill::open(&rules, decided));
+            let result = inner.call(Request::from_parts(parts, body)).await;
+            if let Some(bill) = &mut bill {
+                let status = |response: &Response<R>| grpc::status(response.headers()).unwrap_or(response.status());
+                bill.end_with(result.as_ref().map_or(StatusCode::INTERNAL_SERVER_ERROR, status));
+            }
+            let mut response = result?;
             if let Some((decided, _)) = &passed {
                 rules.add_headers(decided, &mut response);
             }
-            Ok(response.map(|body| ResponseBody::passed(body, permits)))
+            Ok(response.map(|body| ResponseBody::passed(body, permits, bill)))
         }))
     }
 }

@@ -27,6 +27,7 @@ mod identity;
 mod in_flight;
 mod layer;
 mod layer_axum;
+mod layer_bills;
 mod layer_plans;
 mod layer_tonic;
 mod layer_unchecked;
