@@ -23,10 +23,12 @@ pub(crate) struct Backup {
     pub(super) wallets: BTreeMap<WalletName, KeyCredits>,
 }
 
+type Wallets = Vec<(WalletName, KeyCredits)>;
+
 /// The parts of a backup's files. A salvage has one file for each node, and so several copies of a shard.
 #[derive(Default)]
 struct Parts {
-    shards: BTreeMap<GroupId, ((Term, Index), Vec<(WalletName, KeyCredits)>)>,
+    shards: BTreeMap<GroupId, ((Term, Index), Wallets)>,
     /// The most that a shard's time was behind the cluster's.
     lag_us: i64,
 }
@@ -73,7 +75,7 @@ impl Parts {
     }
 }
 
-fn wallets(shard: &Shard, logs: &Logs) -> Vec<(WalletName, KeyCredits)> {
+fn wallets(shard: &Shard, logs: &Logs) -> Wallets {
     let mut wallets = Vec::new();
     for policy in shard.policy_defs().iter().filter(|policy| policy.credits) {
         let mut next = Some(Cursor::default());
