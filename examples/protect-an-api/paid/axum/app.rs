@@ -1,7 +1,7 @@
 use axum::extract::{Extension, State};
 use axum::{Json, Router, http::StatusCode, middleware::from_fn, routing::post};
 use quorate_client::Client;
-use quorate_client::identity::{Everyone, FromExtension};
+use quorate_client::identity::{Everyone, Parts};
 use quorate_client::layer::{Decided, RateLimitLayer};
 use serde_json::Value;
 
@@ -9,9 +9,9 @@ use crate::orders::{Order, Results, read_order};
 use crate::reports::make_report;
 
 pub(crate) fn bill(client: &Client) -> RateLimitLayer {
-    let customer = FromExtension::new(|order: &Order| Some(order.customer.clone()));
+    let customer = |request: &Parts| Some(request.extensions.get::<Order>()?.customer.clone());
     RateLimitLayer::new(client.clone(), "monthly")
-        .key(customer.clone())
+        .key(customer)
         .also("burst", customer)
         .also("service", Everyone)
         .request_id(|request| request.extensions.get::<Order>()?.id.clone())
