@@ -198,12 +198,14 @@ class Shop:
     def billed(self, customer: str) -> int:
         return sum(period["used"] for period in self.cluster.call("usage/get", policy="monthly", key=customer)["usage"])
 
+    def finish_refunds(self) -> None:
+        """Waits for the refund of a new order. An earlier refund in the background would precede it."""
+        later = Order(self.new_customer())
+        assert self.run(later, "raise 404") == 404
+        self.assert_billed(later.customer, 0)
+
     def assert_billed(self, customer: str, units: int) -> None:
-        """Waits for the refunds that are due. One that is not due would precede that of a later order."""
-        if units > 0:
-            later = Order(self.new_customer())
-            assert self.run(later, "raise 404") == 404
-            self.assert_billed(later.customer, 0)
+        """Waits for the refunds that are due. The last test checks each bill again."""
         if self.billed(customer) != units:
             until(f"{customer} is billed {units} or less", lambda: self.billed(customer) <= units)
             assert self.billed(customer) == units

@@ -154,6 +154,7 @@ def test_stream_is_billed_after_its_first_chunk(shop: Shop, order: Order, step: 
         attempt.take("chunk", "chunk", "raise")
     else:
         assert attempt.take(step).status() == 200 or step == "raise"
+    shop.finish_refunds()
     shop.assert_billed(order.customer, 1)
 
 
@@ -174,6 +175,7 @@ def test_customer_who_leaves_during_the_check_is_not_billed(shop: Shop, order: O
 def test_hang_up_refunds_nothing_once_the_handler_has_started(shop: Shop, order: Order, step: str) -> None:
     shop.start(order).take("await hang-up", step).hang_up()
     shop.catch_up()
+    shop.finish_refunds()
     shop.assert_billed(order.customer, due(shop, f"{step} after a hang-up", 1))
     assert shop.run(order, "200") == 200
     shop.assert_billed(order.customer, 1)
@@ -212,11 +214,13 @@ def test_failed_replay_is_given_up_for_a_handler_that_never_refunds_one(shop: Sh
 
 def test_failed_replay_leaves_a_served_order_billed(shop: Shop, bare: Order) -> None:
     assert [shop.run(bare, step) for step in ["200", "500"]] == [200, 500]
+    shop.finish_refunds()
     shop.assert_billed(bare.customer, 1)
 
 
 def test_without_refunds_by_status_a_failed_request_stays_billed(shop: Shop, bare: Order) -> None:
     assert shop.run(bare, "500") == 500
+    shop.finish_refunds()
     shop.assert_billed(bare.customer, 1)
 
 
@@ -276,15 +280,17 @@ DENIALS: dict[str, tuple[Change, Change]] = {
 
 
 @pytest.fixture(scope="module")
-def service_shard(shops: dict[str, Shop]) -> int:
-    return next(iter(shops.values())).cluster.shard_of("service", "everyone")
+def far_tag(shops: dict[str, Shop]) -> str:
+    """A tag that puts a customer's limits on another shard than the service's."""
+    cluster = next(iter(shops.values())).cluster
+    shard = cluster.shard_of("service", "everyone")
+    tags = (f"{{{number}}}" for number in range(100))
+    return next(tag for tag in tags if cluster.shard_of("monthly", f"{tag}customer") != shard)
 
 
 @pytest.mark.parametrize("remedy", DENIALS)
-def test_denied_order_is_served_once_its_reason_is_gone(shop: Shop, service_shard: int, remedy: str) -> None:
-    customer = shop.new_customer()
-    while shop.cluster.shard_of("monthly", customer) == service_shard:
-        customer = shop.new_customer()
+def test_denied_order_is_served_once_its_reason_is_gone(shop: Shop, far_tag: str, remedy: str) -> None:
+    customer = far_tag + shop.new_customer()
     report, (deny, lift) = Order(customer, "/reports"), DENIALS[remedy]
     deny(shop.cluster, customer)
     assert [shop.answer_without_work(report).status() for _ in range(2)] == [429, 429]
@@ -295,8 +301,7 @@ def test_denied_order_is_served_once_its_reason_is_gone(shop: Shop, service_shar
     shop.assert_billed(customer, 1)
 
 
-def test_no_late_refund_or_charge_has_changed_a_bill(shop: Shop, report: Order) -> None:
-    assert shop.run(report, "200") == 200
-    shop.assert_billed(report.customer, 1)
+def test_no_late_refund_or_charge_has_changed_a_bill(shop: Shop) -> None:
+    shop.finish_refunds()
     totals = shop.cluster.totals("monthly")
     assert {customer: totals.get(customer, 0) for customer in shop.expected} == shop.expected
