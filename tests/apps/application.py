@@ -106,5 +106,9 @@ class BehindNginx(Application):
     def user_key(self, user: int) -> str:
         return hashlib.sha256(f"key-{user}".encode()).hexdigest()[:32]
 
+    def metrics(self) -> str:
+        """Leaves out the policies of the Node applications, which share the gateway and call it in the background."""
+        return re.sub(r'(?m)^.*policy="(?!site-).*\n', "", super().metrics())
+
     def warnings(self) -> list[str]:
         return warnings_of(self.process) + warnings_of(self.gateway)
