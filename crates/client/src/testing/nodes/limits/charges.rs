@@ -14,8 +14,7 @@ use tonic::Status;
 use super::corrections::{Corrected, Correction};
 use super::records::{Identity, Stored};
 use super::{Reply, invalid, mismatch, respond};
-use crate::dispatch::request::to_wire;
-use crate::limit;
+use crate::dispatch::request::{to_spec, to_wire};
 use crate::testing::nodes::state::{ClusterState, RING, TABLE};
 
 /// A check or a reservation that has been decided.
@@ -144,9 +143,7 @@ impl ClusterState {
 
     /// Validates `limits` and merges duplicates. Fails if one of their shards has no leader.
     fn normalize(&self, limits: &[v1::CallerLimit]) -> Result<Vec<v1::CallerLimit>, Status> {
-        let all =
-            limits.iter().map(|it| limit(&it.policy, &it.key).cost(it.cost.unwrap_or(1)).with_options(it.options()));
-        let merged = to_wire(&mut all.collect()).map_err(invalid)?.limits;
+        let merged = to_wire(&mut to_spec(limits, None)).map_err(invalid)?.limits;
         merged.iter().try_for_each(|limit| self.led_shard(&limit.key).map(drop))?;
         Ok(merged)
     }
