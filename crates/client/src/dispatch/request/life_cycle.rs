@@ -195,7 +195,8 @@ impl LifeCycle {
                 (Hold::Possible | Hold::Rollback, _) if cleanup == Cleanup::LateGrants => {
                     self.end(Hold::None, Action::GiveUp)
                 }
-                (Hold::Possible, Ending::Failed { may_have_charged: true }) => {
+                (Hold::Possible, _) => {
+                    debug_assert!(ending != Ending::Failed { may_have_charged: false }, "the error hides a charge");
                     self.earlier = Earlier::Call;
                     Action::Nothing
                 }

@@ -141,13 +141,6 @@ impl Model {
         }
         // An error cannot be cloned.
         for (event, copy) in self.events().into_iter().zip(self.events()) {
-            // The waiting call that this release lets start again after a fallback's denial is tested once it is a retry.
-            if matches!(event, Event::Finish(Ending::Denied))
-                && self.has_lost_attempt
-                && self.terms.cleanup != Cleanup::LateGrants
-            {
-                continue;
-            }
             let mut next = self.clone();
             next.apply(event, copy);
             sequences += next.explore(depth - 1);
