@@ -11,7 +11,6 @@ use crate::books;
 use crate::connect;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
-use crate::human::count;
 use crate::listing::{Listing, Row};
 use crate::output::{Format, note, show};
 use crate::views::credits::{BalanceView, CreditedView, KeyLotView, LotView, WalletView, void_shortfall};
@@ -169,27 +168,16 @@ async fn list<R: Row>(global: &Global, query: &CreditsQuery, rows: fn(KeyCredits
     let admin = connect::admin(global)?;
     let mut listing = Listing::new(global.output);
     let mut next: Option<String> = None;
-    let mut lone_voids = 0;
     loop {
         let page = admin.credits_query(query, next.as_deref()).await;
-        let mut page = page.map_err(|error| listing.interrupted(error))?;
-        // The void of a forgotten ID has no units. As a row, it would replace that of the purchase in the books.
-        for key in &mut page.items {
-            lone_voids += key.lots.extract_if(.., |lot| lot.units == 0).count() as u64;
-        }
+        let page = page.map_err(|error| listing.interrupted(error))?;
         listing.add(page.items.into_iter().flat_map(rows))?;
         next = page.next;
         if next.is_none() {
             break;
         }
     }
-    let is_empty = listing.finish()? == 0;
-    if lone_voids > 0 {
-        note(&format!(
-            "quorate: voids left out because the cluster has no such lot: {}; `quorate credits export` lists them",
-            count(lone_voids)
-        ));
-    } else if is_empty && global.output == Format::Table {
+    if listing.finish()? == 0 && global.output == Format::Table {
         note(if query.below.is_some() {
             "no key has such a balance"
         } else {

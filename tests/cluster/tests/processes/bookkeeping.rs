@@ -149,7 +149,8 @@ async fn exports_account_for_every_purchase_across_periods_a_split_and_killed_le
     // By now the cluster has forgotten the pack of c44, which is spent, and the totals that made its debt.
     advance(&mut cluster, &admin, 75 * 86_400).await;
     tool(&cluster, "credits void quota c44 --id pack-0");
-    assert!(!sums(&cluster, "credits ls quota --lots", ["units"]).contains_key("c44"), "a void is listed as a lot");
+    // As released, this listing shows such a void as a lot of 0 units. The export must not.
+    assert_eq!(sums(&cluster, "credits ls quota --lots", ["units"])["c44"], [0]);
     tool(&cluster, "credits add quota c44 100 --id pack-1");
     tool(&cluster, "adjust quota c44 17");
     tool(&cluster, "reset quota c44");
