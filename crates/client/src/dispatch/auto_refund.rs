@@ -249,7 +249,7 @@ impl Dispatcher {
         let is_hold = matches!(*stored, StoredCharge::Hold(_));
         let timeout = if is_hold { caps::GIVE_UP_TIMEOUT } else { caps::BACKGROUND_REFUND_TIMEOUT };
         if let Err(error) = self.unary(Some(timeout)).refund(&stored).await {
-            tracing::debug!(%error, "failed to refund an unused charge; it stays charged");
+            self.background_refunds.log_failure(&error);
         }
     }
 
@@ -274,7 +274,7 @@ impl Dispatcher {
             Ok(result) if *is_recorded => result.answer != Answer::Undone(1),
             Ok(result) => !part.is_undone(result),
             Err(error) => {
-                tracing::debug!(%error, "failed to refund an unused charge; it stays charged");
+                self.background_refunds.log_failure(error);
                 true
             }
         });

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::caps;
+use crate::error::{Error, ErrorKind};
 use crate::telemetry::log_sampler::LogSampler;
 use crate::types::charge::ShardCharge;
 
@@ -100,6 +101,15 @@ impl BackgroundRefunds {
             );
         }
         permit
+    }
+
+    /// Warns of a refund whose `error` no caller gets. One that has found nothing left to refund is no failure.
+    pub(super) fn log_failure(&self, error: &Error) {
+        if !matches!(error.kind(), ErrorKind::HandleSpent | ErrorKind::Closed)
+            && let Some(before) = self.log.sample(Instant::now())
+        {
+            tracing::warn!(%error, before, "a refund in the background has failed, so a request may stay charged");
+        }
     }
 
     /// Runs `work` in the background, unless the maximum is reached.

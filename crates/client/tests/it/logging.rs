@@ -346,3 +346,22 @@ async fn local_share_of_zero_is_logged_before_an_outage() {
         assert!(lines.iter().all(|line| line.contains("policy=\"search\" limit=5 clients=8")), "{lines:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn layer_warns_if_an_outage_outlasts_the_refund_of_a_failed_request() {
+    let (log, _guard) = Log::capture();
+    let cluster = FakeCluster::from_toml(POLICIES).unwrap();
+    let layer = RateLimitLayer::new(cluster.connect().await.unwrap(), "one").key(Everyone);
+    let layer = layer.request_id(|_| Some("order")).refund_on(|status| status.is_server_error());
+    let fail = || {
+        let service = tower::service_fn(|_: Request<()>| async { Err::<Response<()>, _>("the handler has failed") });
+        layer.layer(service).oneshot(Request::new(()))
+    };
+    assert!(fail().await.is_err());
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(log.take("may stay charged").len(), 0);
+    assert!(fail().await.is_err());
+    cluster.set_unavailable(true);
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(log.take("may stay charged").len(), 1);
+}
