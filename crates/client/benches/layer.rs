@@ -4,7 +4,7 @@
 //! The overhead is the cost of a request through the layer, minus the cost of the bare service and of the check. It
 //! covers key extraction, the decision in the request extensions, and the response headers. The three measurements
 //! alternate in this process against an in-memory cluster, and the median of the rounds is printed. A separate case
-//! measures a cached denial, including its 429 response and problem body.
+//! measures a cached denial, including its 429 response and problem body, and the last a check with a request ID.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "benchmark code")]
 
@@ -15,6 +15,7 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use cost::Meter;
+use futures::FutureExt as _;
 use http::{Request, Response};
 use quorate_client::Client;
 use quorate_client::identity::{Header, Peer};
@@ -88,5 +89,9 @@ fn main() {
             let (layer, check, unit) = (median(layers), median(checks), meter.unit());
             println!("{name}: the layer adds {layer} {unit} to a check that takes {check}");
         }
+        let mut orders = 0..;
+        let mut once = || client.check("plenty", KEY).request_id(orders.next().unwrap_or(0_u64)).refund_if_late();
+        let with_id = meter.measure("request ID", ITERATIONS, || once().map(|it| drop(black_box(it.unwrap())))).await;
+        println!("a check with a request ID takes {with_id} {}", meter.unit());
     });
 }
