@@ -1,13 +1,13 @@
 //! Compares the bills of one customer with the orders that it was served.
 
 use super::Excuse;
-use crate::workload::service::policies::{CALLS, Gate, UNITS};
+use crate::workload::service::policies::{CALLS, UNITS};
 use crate::workload::service::{Customer, Ledger, Order, Record, Reply};
 
 /// The time in which a healthy cluster completes a give-up, in microseconds.
 const GIVE_UP_US: i64 = 500_000;
 
-/// A limit that bills only one order.
+/// A limit that bills an order.
 pub(super) struct BilledLimit {
     pub(super) policy: &'static str,
     pub(super) key: String,
@@ -24,6 +24,18 @@ pub(super) fn limits_of(order: &Order) -> [BilledLimit; 2] {
     ]
 }
 
+/// Returns the limits under which all orders of `customer` have one bill.
+fn shared_limits(customer: &Customer, orders: &[Order]) -> Vec<BilledLimit> {
+    let mut limits = Vec::new();
+    if customer.gate.is_billed() {
+        limits.push(BilledLimit { policy: customer.gate.policy(), key: customer.gate_key(), charged: 1, price: 1 });
+    }
+    if customer.chooses_ids {
+        limits.extend(limits_of(&orders[0]));
+    }
+    limits
+}
+
 /// Checks each bill of the customer. Returns the excuse that each of its orders needs, if any.
 pub(super) fn check(
     ledger: &Ledger,
@@ -32,16 +44,15 @@ pub(super) fn check(
     long_outage_at: Option<i64>,
 ) -> Result<Vec<Option<Excuse>>, String> {
     let bill = |policy, key| ledger.bills.get(&(policy, key)).copied().unwrap_or(0);
-    let mut excuses = Vec::new();
-    for order in orders {
+    let mut excuses = vec![None; orders.len()];
+    for (order, excuse) in orders.iter().zip(&mut excuses).filter(|_| !customer.chooses_ids) {
         let record = order.record();
-        let mut excuse = None;
         for BilledLimit { policy, key, charged, price } in limits_of(order) {
             let (billed, due) = (bill(policy, key), if record.served.is_some() { price } else { 0 });
             if billed == due {
                 continue;
             }
-            excuse = if billed == due + charged && lost_give_up(&record, long_outage_at) {
+            *excuse = if billed == due + charged && lost_give_up(&record, long_outage_at) {
                 Some(Excuse::Outage)
             } else if raced_with_refund(&record) && (billed == 0 || billed == charged && left_successor(&record)) {
                 Some(Excuse::RefundById)
@@ -49,17 +60,19 @@ pub(super) fn check(
                 return Err(format!("{order} is billed {billed} under {policy}, but {due} were served: {record:?}"));
             };
         }
-        excuses.push(excuse);
     }
-    if customer.gate == Gate::Quota {
-        let served = orders.iter().filter(|order| order.record().served.is_some()).count();
-        let billed = bill(Gate::Quota.policy(), customer.gate_key()) as usize;
+    for BilledLimit { policy, key, price, .. } in shared_limits(customer, orders) {
+        let served = orders.iter().filter(|order| order.record().served.is_some()).count() as u64;
+        let billed = bill(policy, key);
         // The orders share this bill. Its excess is put down to those that are excused already, and then to others.
         let mut lost: Vec<usize> =
             (0..orders.len()).filter(|nth| lost_give_up(&orders[*nth].record(), long_outage_at)).collect();
         lost.sort_by_key(|nth| excuses[*nth].is_none());
-        let Some(excused) = billed.checked_sub(served).and_then(|excess| lost.get(..excess)) else {
-            return Err(format!("the quota is billed {billed} orders, but {served} were served"));
+        let excess = billed.checked_sub(served * price).filter(|excess| excess.is_multiple_of(price));
+        let Some(excused) = excess.and_then(|excess| lost.get(..(excess / price) as usize)) else {
+            return Err(format!(
+                "{policy} has billed {billed}, but {served} orders were served at {price} each: {orders:?}"
+            ));
         };
         for nth in excused {
             excuses[*nth] = Some(Excuse::Outage);
@@ -94,6 +107,7 @@ fn left_successor(record: &Record) -> bool {
 mod tests {
     use super::*;
     use crate::check::served::test_orders;
+    use crate::workload::service::policies::Gate;
     use crate::workload::service::{Admission, Attempt};
 
     /// Checks one order, with an attempt from 1 s to 2 s, that was billed `times` times.
@@ -108,6 +122,18 @@ mod tests {
     fn order_is_billed_once_if_served_and_otherwise_never() {
         assert_eq!([0, 1, 2].map(|times| excuse(Reply::Served, times, None).is_ok()), [false, true, false]);
         assert_eq!([0, 1].map(|times| excuse(Reply::Canceled, times, None).is_ok()), [true, false]);
+    }
+
+    #[test]
+    fn orders_with_chosen_ids_are_each_billed() {
+        let is_ok = |times: u64| {
+            let mut orders =
+                test_orders(Gate::Burst, &[(0, 1, Reply::Served), (0, 1, Reply::Served), (0, 1, Reply::Failed)]);
+            orders.iter_mut().for_each(|order| order.customer.chooses_ids = true);
+            let bills = limits_of(&orders[0]).map(|limit| ((limit.policy, limit.key), times * limit.price));
+            check(&Ledger { customers: Vec::new(), bills: bills.into() }, &orders[0].customer, &orders, None).is_ok()
+        };
+        assert_eq!([1, 2, 3].map(is_ok), [false, true, false]);
     }
 
     #[test]

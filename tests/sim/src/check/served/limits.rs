@@ -4,15 +4,20 @@
 //! work both lie within it.
 
 use super::CLOCK_SLACK_US;
+use super::payments::first_payment;
 use crate::check::CheckResult;
 use crate::workload::service::Order;
-use crate::workload::service::policies::{BURST_ORDERS, Gate, LOCKOUT_ORDERS, ORDERS_PER_SECOND, QUOTA_ORDERS};
+use crate::workload::service::policies::{
+    BURST_ORDERS, FREE_ORDERS, Gate, LOCKOUT_ORDERS, ORDERS_PER_SECOND, QUOTA_ORDERS,
+};
 
-/// Returns the most orders that `gate` allows within `span_us`.
+/// Returns the most orders that `gate` allows within `span_us`, without a payment.
 fn allowance(gate: Gate, span_us: u64) -> u64 {
     let refilled = span_us * ORDERS_PER_SECOND / 1_000_000;
     match gate {
         Gate::Quota => QUOTA_ORDERS,
+        Gate::Wallet => 0,
+        Gate::Plan => FREE_ORDERS,
         Gate::Burst => BURST_ORDERS + refilled,
         Gate::Pace => 1 + refilled,
         Gate::Lockout => LOCKOUT_ORDERS * (1 + span_us / 1_000_000),
@@ -25,7 +30,8 @@ pub(super) fn check(gate: Gate, orders: &[&Order]) -> CheckResult {
         let record = order.record();
         record.served.map(|(_, served_at)| (record.attempts[0].started_at, served_at))
     };
-    let spans: Vec<(i64, i64)> = orders.iter().filter_map(span_of).collect();
+    let paid_at = first_payment(orders.iter().copied());
+    let spans: Vec<(i64, i64)> = orders.iter().filter_map(span_of).filter(|(_, end)| *end < paid_at).collect();
     for (from, _) in &spans {
         for (_, to) in spans.iter().filter(|(_, to)| to >= from) {
             let served = spans.iter().filter(|(start, end)| start >= from && end <= to).count() as u64;

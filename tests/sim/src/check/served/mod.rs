@@ -1,14 +1,16 @@
 //! Checker `billed equals served`: for any attempts of one request ID through any instances, each limit is billed once if
 //! the order was served, and otherwise not at all. Nobody is served beyond a limit, or locked out by requests that were
-//! refused before they were sent.
+//! refused before they were sent. Different orders never share a grant, and a denied order is served once it is paid for.
 //!
 //! It reads no log and no decision, only the service's [`Ledger`]. The clients' messages tell it which requests were sent.
 //!
 //! Two of the documented exceptions can occur in a run. Each order that needs one is counted as an `Excuse`.
 
 mod bills;
+mod grants;
 mod limits;
 mod lockouts;
+mod payments;
 
 use super::{CheckResult, KeySpace};
 use crate::common::coverage::{Coverage, Fault};
@@ -28,7 +30,7 @@ enum Excuse {
     RefundById,
 }
 
-/// Checks the bills, the limits and the lockouts, and returns the first violation of each. `long_outage_at` is the start of
+/// Checks the bills, the limits, the lockouts, the grants and the payments, and returns the first violation of each. `long_outage_at` is the start of
 /// an outage that outlasts a give-up, if the run had one.
 pub fn check(
     ledger: &Ledger,
@@ -36,9 +38,10 @@ pub fn check(
     messages: &Messages,
     key_space: &KeySpace,
     coverage: &Coverage,
-) -> [CheckResult; 3] {
+) -> [CheckResult; 5] {
     let first_sent = lockouts::first_sent(messages, key_space);
-    let (mut billed, mut limited, mut locked) = (Ok(()), Ok(()), Ok(()));
+    let first_successors = payments::first_successors(messages);
+    let [mut billed, mut limited, mut locked, mut granted, mut paid] = [const { Ok(()) }; 5];
     for (customer, orders) in &ledger.customers {
         let described = |problem: String| format!("{problem}; {customer:?}");
         let found = bills::check(ledger, customer, orders, long_outage_at);
@@ -51,8 +54,10 @@ pub fn check(
             coverage.add(Fault::ExcusedByRefundById, (excuse == Some(Excuse::RefundById)).into());
         }
         locked = locked.and(lockouts::check(customer.gate, orders, &first_sent, coverage).map_err(described));
+        granted = granted.and(grants::check(orders).map_err(described));
+        paid = paid.and(payments::check(customer.gate, orders, &first_successors).map_err(described));
     }
-    [billed, limited, locked]
+    [billed, limited, locked, granted, paid]
 }
 
 /// Checks a customer's limit. If it is exceeded, excuses the orders that were served on a grant that a job was refunding.
@@ -80,6 +85,8 @@ fn count_events(order: &Order, key_space: &KeySpace, coverage: &Coverage) {
     coverage.add(Fault::OrderServed, record.served.is_some().into());
     coverage.add(Fault::OrderOnSeveralShards, (calls != units).into());
     coverage.add(Fault::OrderRepeated, (record.attempts.len() > 1).into());
+    coverage.add(Fault::ServedAfterPayment, (record.paid_at.is_some() && record.served.is_some()).into());
+    coverage.add(Fault::OrderWithChosenId, order.customer.chooses_ids.into());
     coverage.add(Fault::HandlerRefunded, record.refunds);
     for attempt in &record.attempts {
         match attempt.reply {
@@ -94,9 +101,18 @@ fn count_events(order: &Order, key_space: &KeySpace, coverage: &Coverage) {
 /// Returns orders with one attempt each, from the start and the end of that attempt in milliseconds, and its reply.
 #[cfg(test)]
 fn test_orders(gate: Gate, attempts: &[(i64, i64, Reply)]) -> Vec<Order> {
-    use crate::workload::service::{Admission, Attempt, Customer};
+    use crate::workload::service::{Admission, Attempt, Customer, Refunds};
     let (name, wait) = ("acme".to_owned(), std::time::Duration::ZERO);
-    let customer = Customer { name, admission: Admission::Middleware, gate, is_spread: false, wait };
+    let customer = Customer {
+        name,
+        admission: Admission::Middleware,
+        gate,
+        is_spread: false,
+        wait,
+        refunds: Refunds::ByHandler,
+        is_proxied: false,
+        chooses_ids: false,
+    };
     let order = |(number, &(start, end, reply)): (usize, &(i64, i64, Reply))| {
         let order = Order::new(&customer, number, 7);
         order.record().attempts.push(Attempt { started_at: start * 1_000, ended_at: end * 1_000, reply });

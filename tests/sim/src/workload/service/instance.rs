@@ -1,19 +1,23 @@
-//! One instance of the service: its rate limit layers, its waiting calls and its handlers.
+//! One instance of the service: its rate limit layers and its waiting calls.
 
-use std::convert::Infallible;
+use std::io;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::header::RETRY_AFTER;
 use http::{Request, Response, StatusCode};
+use http_body_util::BodyExt as _;
 use quorate_client::identity::Parts;
-use quorate_client::layer::{Decided, RateLimitLayer, ResponseBody};
-use quorate_client::{Client, Error, Limit, RequestId, limit};
+use quorate_client::layer::{RateLimitLayer, ResponseBody};
+use quorate_client::{Client, Decision, Error, Limit, RequestId, limit};
+use tokio::time::timeout;
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
+use super::handler::{Chunks, Failure, Handling, handle};
 use super::policies::{CALLS, Gate, UNITS};
-use super::{Admission, Attempt, Order, Reply};
+use super::{Admission, Attempt, Order, Refunds, Reply};
+use crate::common::coverage::Fault;
 use crate::common::trace::Trace;
 use crate::workload::application::Application;
 
@@ -21,6 +25,8 @@ use crate::workload::application::Application;
 pub(super) const LAYER_TIMEOUTS: [Option<Duration>; 3] = [Some(SHORT_TIMEOUT), Some(Duration::from_secs(1)), None];
 /// The deadline under [`Gate::Lockout`], where requests that wait out an outage together would exceed the limit.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
+/// The timeout around the layer of a handler that hangs.
+const HANDLER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The deadline of a job's settlement or refund. It outlasts every outage.
 const CORRECTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// The lifetime of a reservation. It outlasts the run.
@@ -33,31 +39,22 @@ pub(super) struct Instance {
     trace: Trace,
     client: Client,
     /// The layer for each of [`Gate::ALL`].
-    layers: [RateLimitLayer; 4],
-}
-
-/// The random choices of the handler of one attempt.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Handling {
-    /// Whether the work fails, so that the handler refunds it.
-    pub(super) fails: bool,
-    /// Whether the handler behind the layer refunds a repeat that gets the stored result.
-    pub(super) refunds_repeat: bool,
+    layers: [RateLimitLayer; Gate::ALL.len()],
 }
 
 /// One attempt, as its handler sees it.
 #[derive(Clone)]
-struct Visit {
+pub(super) struct Visit {
     app: Application,
     trace: Trace,
-    order: Order,
+    pub(super) order: Order,
     index: usize,
-    handling: Handling,
+    pub(super) handling: Handling,
 }
 
 /// The action of a handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Work {
+pub(super) enum Work {
     Done,
     Stored,
     Failed,
@@ -79,28 +76,33 @@ impl Drop for EndGuard {
 }
 
 impl Visit {
-    fn log(&self, event: std::fmt::Arguments<'_>) {
+    pub(super) fn count(&self, event: Fault) {
+        self.app.coverage.count(event);
+    }
+
+    pub(super) fn log(&self, event: std::fmt::Arguments<'_>) {
         self.trace.line(format_args!("{}, attempt {}: {event}", self.order, self.index));
     }
 
-    /// Serves the order, unless it has a stored result or the work fails.
-    fn work(&self, is_replayed: bool) -> Work {
+    /// Serves the order, unless it has a stored result or the work `fails`.
+    pub(super) fn work(&self, grant: &Decision, fails: bool) -> Work {
         let mut record = self.order.record();
+        record.grants.push(grant.receipt);
         let work = if record.served.is_some() {
             Work::Stored
-        } else if self.handling.fails {
+        } else if fails {
             Work::Failed
         } else {
             record.served = Some((self.index, self.app.now()));
             Work::Done
         };
-        self.log(format_args!("is admitted (replayed: {is_replayed}); the work is {work:?}"));
+        self.log(format_args!("is admitted (replayed: {}); the work is {work:?}", grant.replayed));
         work
     }
 
     /// Returns the ID for a waiting call. After a refund by that ID, a job asks to pass the limits again.
     fn job_id(&self) -> RequestId {
-        let id = RequestId::new(self.order.to_string()).retry(self.index > 0);
+        let id = RequestId::new(&self.order.id).retry(self.index > 0);
         if self.order.record().refunds_by_id.is_empty() { id } else { id.charge_if_refunded() }
     }
 
@@ -138,36 +140,21 @@ fn order_of(request: &Parts) -> &Order {
     &request.extensions.get::<Visit>().expect("each request has a visit").order
 }
 
-/// The handler behind the layer.
-async fn handle(client: Client, request: Request<()>) -> Result<Response<()>, Infallible> {
-    let visit = request.extensions().get::<Visit>().expect("each request has a visit");
-    let decided = request.extensions().get::<Decided>().expect("the layer inserts its decision");
-    let work = visit.work(decided.replayed);
-    let is_free = work == Work::Failed || (work == Work::Stored && visit.handling.refunds_repeat);
-    if is_free && let Some(charge) = decided.take_charge() {
-        visit.order.record().refunds += 1;
-        let result = client.refund(charge).await;
-        visit.log(format_args!("the handler's refund returns {result:?}"));
-    }
-    let mut response = Response::new(());
-    if work == Work::Failed {
-        *response.status_mut() = StatusCode::BAD_GATEWAY;
-    }
-    Ok(response)
-}
-
 impl Instance {
-    pub(super) fn new(app: Application, trace: Trace, client: Client, timeout: Option<Duration>) -> Instance {
+    pub(super) fn new(app: Application, trace: Trace, client: Client, deadline: Option<Duration>) -> Instance {
         let layers = Gate::ALL.map(|gate| {
             let units_key = |request: &Parts| Some(order_of(request).units_key());
             let layer = RateLimitLayer::new(client.clone(), CALLS)
                 .key(|request: &Parts| Some(order_of(request).calls_key()))
                 .also_costing(UNITS, units_key, |request: &Parts| order_of(request).units)
                 .also(gate.policy(), |request: &Parts| Some(order_of(request).customer.gate_key()))
-                .request_id(|request: &Parts| Some(order_of(request).to_string()));
-            match timeout {
+                .request_id(|request: &Parts| {
+                    let order = order_of(request);
+                    Some(RequestId::new(&order.id).retry(order.customer.is_proxied))
+                });
+            match deadline {
                 _ if gate == Gate::Lockout => layer.deadline(SHORT_TIMEOUT),
-                Some(timeout) => layer.deadline(timeout),
+                Some(deadline) => layer.deadline(deadline),
                 None => layer,
             }
         });
@@ -196,19 +183,31 @@ impl Instance {
     }
 
     /// Passes a request through the layer to the handler.
-    fn call_layer(&self, visit: &Visit) -> BoxFuture<'static, Result<Response<ResponseBody<()>>, Infallible>> {
+    fn call_layer(&self, visit: &Visit) -> BoxFuture<'static, io::Result<Response<ResponseBody<Chunks>>>> {
         let client = self.client.clone();
         let handler = service_fn(move |request: Request<()>| handle(client.clone(), request).boxed());
-        let service = self.layers[visit.order.customer.gate as usize].layer(handler);
+        let layer = self.layers[visit.order.customer.gate as usize].clone();
+        let is_failure = |status: StatusCode| status.is_server_error();
+        let layer = match visit.order.customer.refunds {
+            Refunds::ByHandler | Refunds::ExceptReplays => layer,
+            Refunds::ByStatus => layer.refund_on(is_failure),
+            Refunds::AlsoIfCanceled => layer.refund_on(is_failure).refund_if_canceled(),
+        };
         let mut request = Request::new(());
         request.extensions_mut().insert(visit.clone());
-        service.oneshot(request).boxed()
+        layer.layer(handler).oneshot(request).boxed()
     }
 
     async fn request(&self, visit: &Visit) -> Reply {
-        let Ok(response) = self.call_layer(visit).await;
-        let seconds = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-        match (response.status(), seconds.map(Duration::from_secs)) {
+        let wait = if visit.handling.failure == Some(Failure::Timeout) { HANDLER_TIMEOUT } else { Duration::MAX };
+        let Ok(Ok(response)) = timeout(wait, self.call_layer(visit)).await else { return Reply::Failed };
+        let (response, mut body) = response.into_parts();
+        if let Some(Err(_)) = body.frame().await {
+            return Reply::Failed;
+        }
+        while let Some(Ok(_)) = body.frame().await {}
+        let seconds = response.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+        match (response.status, seconds.map(Duration::from_secs)) {
             (StatusCode::OK, _) => Reply::Served,
             (StatusCode::BAD_GATEWAY, _) => Reply::Failed,
             (StatusCode::TOO_MANY_REQUESTS, retry_after) => Reply::Denied(retry_after),
@@ -230,7 +229,7 @@ impl Instance {
             Ok(denial) => return Reply::Denied(denial.retry_after),
             Err(error) => return visit.job_error(&error),
         };
-        if visit.work(decision.replayed) != Work::Failed {
+        if visit.work(&decision, visit.handling.failure.is_some()) != Work::Failed {
             return Reply::Served;
         }
         let client = self.client.clone();
@@ -245,7 +244,7 @@ impl Instance {
             Ok(denial) => return Reply::Denied(denial.decision().retry_after),
             Err(error) => return visit.job_error(&error),
         };
-        match visit.work(reservation.decision().replayed) {
+        match visit.work(reservation.decision(), visit.handling.failure.is_some()) {
             Work::Failed => visit.refund_job(reservation.refund().deadline(CORRECTION_TIMEOUT).into_future()).await,
             Work::Stored if reservation.decision().ended.is_some() => Reply::Served,
             // A repeat that finds the reservation open settles it too, because it may be a new one after a refund.

@@ -7,10 +7,14 @@
 //! Invariants, which let the checker demand an exact bill for every order:
 //! - A waiting call that was canceled, or failed after it may have charged, keeps its charge for a repeat. Its customer
 //!   therefore repeats the order until it is served.
+//! - A handler whose customer hangs up has done its work, unless its layer refunds canceled requests.
+//! - A customer who has paid for a denied order repeats it until it is served.
 //! - No instance dies, no policy has a fallback, and IDs, reservations, settlements and windows outlast every outage.
 
-mod bills;
+mod accounts;
 mod customer;
+mod handler;
+mod ids;
 mod instance;
 mod order;
 pub mod policies;
@@ -32,6 +36,20 @@ pub enum Admission {
     Reserve,
 }
 
+/// The way in which the service takes back the charge of a request that has failed behind the layer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Refunds {
+    /// The handler refunds it.
+    #[default]
+    ByHandler,
+    /// The handler refunds it, unless it is a replay.
+    ExceptReplays,
+    /// The layer refunds a status of 500 or above.
+    ByStatus,
+    /// The layer also refunds a request that is canceled in its handler.
+    AlsoIfCanceled,
+}
+
 /// The terms under which all orders of one customer are checked.
 #[derive(Clone, Debug)]
 pub struct Customer {
@@ -45,6 +63,12 @@ pub struct Customer {
     pub is_spread: bool,
     /// The longest time that its waiting calls wait.
     pub wait: Duration,
+    /// The way in which its failed requests are refunded.
+    pub refunds: Refunds,
+    /// Whether all its requests have `retry`, as behind a proxy, so that a denial on one shard is stored too.
+    pub is_proxied: bool,
+    /// Whether it wants orders for free: they all have the same limits and costs, and IDs that are derived from each other.
+    pub chooses_ids: bool,
 }
 
 impl Customer {

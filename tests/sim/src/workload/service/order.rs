@@ -4,6 +4,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_core::Receipt;
+
 use super::{Admission, Customer};
 
 /// The units that a reservation charges until it is settled. No order has this size.
@@ -18,6 +20,8 @@ pub struct Order {
     pub customer: Customer,
     /// The order's number among those of its customer.
     pub number: usize,
+    /// The request ID, as the customer sends it.
+    pub id: String,
     /// The units that the order uses if it is served.
     pub units: u64,
     record: Arc<Mutex<Record>>,
@@ -34,6 +38,12 @@ pub struct Record {
     pub refunds: u64,
     /// The start and the end of each refund by the order's ID, which a job makes if its work fails.
     pub refunds_by_id: Vec<(i64, i64)>,
+    /// The receipts of the grants on which handlers have worked.
+    pub grants: Vec<Receipt>,
+    /// The time at which the customer began to pay, because the order was denied.
+    pub paid_at: Option<i64>,
+    /// The number of handlers that are working on the order.
+    pub(super) running: usize,
 }
 
 /// One request for an order, at one instance.
@@ -78,7 +88,8 @@ impl Order {
     /// Creates an order without attempts.
     pub fn new(customer: &Customer, number: usize, units: u64) -> Order {
         let units = if units == ESTIMATE_UNITS { units + 1 } else { units };
-        Order { customer: customer.clone(), number, units, record: Arc::default() }
+        let id = format!("order {}/{number}", customer.name);
+        Order { customer: customer.clone(), number, id, units, record: Arc::default() }
     }
 
     /// Locks and returns the record.
@@ -88,12 +99,17 @@ impl Order {
 
     /// Returns the order's key under [`CALLS`](super::policies::CALLS).
     pub fn calls_key(&self) -> String {
-        format!("{}/{}", self.customer.tag("calls"), self.number)
+        self.key("calls")
     }
 
     /// Returns the order's key under [`UNITS`](super::policies::UNITS).
     pub fn units_key(&self) -> String {
-        format!("{}/{}", self.customer.tag("units"), self.number)
+        self.key("units")
+    }
+
+    fn key(&self, limit: &str) -> String {
+        let tag = self.customer.tag(limit);
+        if self.customer.chooses_ids { format!("{tag}/all") } else { format!("{tag}/{}", self.number) }
     }
 
     /// Returns the units that a grant charges under [`UNITS`](super::policies::UNITS).
@@ -108,7 +124,6 @@ impl Order {
     }
 }
 
-/// Formats the order as its request ID.
 impl fmt::Display for Order {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "order {}/{}", self.customer.name, self.number)

@@ -1,6 +1,6 @@
 //! The policies of the service. They never change.
 
-use quorate_core::{AlgorithmDef, PolicyDef};
+use quorate_core::{AlgorithmDef, Override, PlanLimit, PolicyDef};
 
 use crate::workload::policies::{rate, secs};
 
@@ -17,6 +17,13 @@ pub const BURST_ORDERS: u64 = 2;
 /// The number of orders that [`Gate::Lockout`] allows in a second.
 pub const LOCKOUT_ORDERS: u64 = 8;
 
+/// The number of orders that [`Gate::Plan`] allows before an upgrade.
+pub const FREE_ORDERS: u64 = 1;
+/// The number of orders that a top-up or an upgrade pays for. No customer places that many.
+pub(super) const PAID_ORDERS: u64 = 100;
+/// The plan to which customers upgrade.
+pub(super) const PAID_PLAN: &str = "service-pro";
+
 /// A limit that the orders of one customer share. Each order costs one unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gate {
@@ -28,11 +35,25 @@ pub enum Gate {
     Pace,
     /// A sliding log, which blocks the customer for an hour after a denial.
     Lockout,
+    /// A balance of credits, which is empty until the customer tops it up.
+    Wallet,
+    /// A quota that an upgrade raises.
+    Plan,
 }
 
 impl Gate {
     /// All gates.
-    pub const ALL: [Gate; 4] = [Gate::Quota, Gate::Burst, Gate::Pace, Gate::Lockout];
+    pub const ALL: [Gate; 6] = [Gate::Quota, Gate::Burst, Gate::Pace, Gate::Lockout, Gate::Wallet, Gate::Plan];
+
+    /// Returns whether a payment ends the gate's denials.
+    pub fn is_for_sale(self) -> bool {
+        matches!(self, Gate::Wallet | Gate::Plan)
+    }
+
+    /// Returns whether the gate's policy records usage.
+    pub fn is_billed(self) -> bool {
+        self == Gate::Quota || self.is_for_sale()
+    }
 
     /// Returns the name of the gate's policy.
     pub fn policy(self) -> &'static str {
@@ -41,12 +62,14 @@ impl Gate {
             Gate::Burst => "service-burst",
             Gate::Pace => "service-pace",
             Gate::Lockout => "service-lockout",
+            Gate::Wallet => "service-wallet",
+            Gate::Plan => "service-plan",
         }
     }
 }
 
 /// Returns all policies of the service.
-pub(in crate::workload) fn policies() -> [PolicyDef; 6] {
+pub(in crate::workload) fn policies() -> [PolicyDef; 8] {
     let billed = |name, limit| {
         let mut policy = PolicyDef::new(name, AlgorithmDef::FixedWindow { limit, window: secs(366 * 24 * 3600) });
         policy.record_usage = true;
@@ -56,6 +79,12 @@ pub(in crate::workload) fn policies() -> [PolicyDef; 6] {
     let log = AlgorithmDef::SlidingLog { limit: LOCKOUT_ORDERS, window: secs(1) };
     let mut lockout = PolicyDef::new(Gate::Lockout.policy(), log);
     lockout.block_for = Some(secs(3600));
+    let mut wallet = billed(Gate::Wallet.policy(), 0);
+    wallet.credits = true;
+    let mut paid = Override::default();
+    paid.limit = Some(PAID_ORDERS);
+    let mut plan = billed(Gate::Plan.policy(), FREE_ORDERS);
+    plan.set_plan(PlanLimit::new(PAID_PLAN, paid));
     [
         billed(CALLS, 1_000_000),
         billed(UNITS, 1_000_000),
@@ -63,5 +92,7 @@ pub(in crate::workload) fn policies() -> [PolicyDef; 6] {
         PolicyDef::new(Gate::Burst.policy(), AlgorithmDef::TokenBucket { capacity: BURST_ORDERS, refill: rate }),
         PolicyDef::new(Gate::Pace.policy(), AlgorithmDef::LeakyBucket { queue: 6, rate }),
         lockout,
+        wallet,
+        plan,
     ]
 }
