@@ -20,8 +20,12 @@ enum Step {
     Idle,
     Sent(Path),
     Answered(Ending),
-    Failed { may_have_charged: bool },
+    Failed {
+        may_have_charged: bool,
+    },
     Served,
+    /// The call was not served, and does not start again.
+    Ended,
 }
 
 #[derive(Clone, Debug)]
@@ -42,8 +46,6 @@ impl Model {
         let failure = |kind, may_have_charged| Event::Failure(Error::new(kind, "failed").charged(may_have_charged));
         let failures = KINDS.into_iter().flat_map(|kind| [failure(kind, false), failure(kind, true)]);
         match self.step {
-            // A generated name differs each time, so such a call does not start again while it may be charged.
-            Step::Idle if self.has_lost_attempt && self.terms.name.is_generated() => Vec::new(),
             Step::Idle => vec![Event::Start(self.terms)],
             Step::Sent(Path::Precheck) => vec![Event::Skipped, denial(false, false)],
             Step::Sent(Path::Frame) => failures.chain([Event::Skipped, grant(false), denial(false, false)]).collect(),
@@ -56,7 +58,7 @@ impl Model {
             Step::Failed { may_have_charged } => {
                 [Ending::Served, Ending::Denied, Ending::Failed { may_have_charged }].map(Event::Finish).into()
             }
-            Step::Served => Vec::new(),
+            Step::Served | Step::Ended => Vec::new(),
         }
     }
 
@@ -110,7 +112,9 @@ impl Model {
             (Action::Nothing, Event::Finish(_)) => {
                 let must_give_up = self.terms.cleanup == Cleanup::LateGrants && self.may_be_charged();
                 assert!(!must_give_up, "a request that was not served may be billed: {self:?}");
-                Step::Idle
+                // A generated name differs each time, so such a call ends with an error that may have charged.
+                let is_last = self.terms.name.is_generated() && self.step == Step::Failed { may_have_charged: true };
+                if is_last { Step::Ended } else { Step::Idle }
             }
             (Action::GiveUp, Event::Finish(Ending::Denied | Ending::Failed { .. })) => {
                 assert_eq!(self.terms.cleanup, Cleanup::LateGrants, "{self:?}");
