@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use quorate_core::text::escape;
 use quorate_proto::v1;
 
-use self::ledger::Ledger;
+use self::ledger::{GAP_DAYS, Ledger};
 use self::row::ExportRow;
 use crate::caps;
 use crate::connect;
@@ -23,11 +23,14 @@ use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::human::count;
 use crate::listing::Listing;
-use crate::output::{Format, note};
+use crate::output::{Format, note, print};
 
 const INCOMPLETE: &str = "quorate: warning: the cluster was restored from a backup, so the rows marked `incomplete` may \
     lack usage; leave out the exports made between that backup and the restore";
-const CAUSES: &str = "check that no export is missing, and whether these keys were reset, erased or restored";
+const CAUSES: &str =
+    "check that no export is missing or cut short, and whether these keys were reset, erased or restored";
+/// The last line of an export that has failed halfway, so that it cannot pass for a whole one.
+const UNFINISHED: &str = "this export is unfinished";
 
 /// Prints the books of all keys of `policy`.
 pub(crate) async fn export(global: &Global, policy: &str) -> Outcome {
@@ -37,7 +40,11 @@ pub(crate) async fn export(global: &Global, policy: &str) -> Outcome {
     let mut is_incomplete = false;
     loop {
         let request = v1::CreditsExportRequest { policy: policy.to_owned(), page_size: 0, page_token };
-        let page = admin.credits_export(request).await.map_err(|error| listing.interrupted(error))?;
+        let page = admin.credits_export(request).await;
+        if page.is_err() && !listing.is_empty() && matches!(global.output, Format::Csv | Format::Jsonl) {
+            print(&format!("{UNFINISHED}\n"))?;
+        }
+        let page = page.map_err(|error| listing.interrupted(error))?;
         is_incomplete |= page.books.iter().flat_map(|books| &books.totals).any(|total| total.incomplete);
         listing.add(page.books.into_iter().flat_map(|books| ExportRow::all(policy, books)))?;
         page_token = page.next_page_token;
@@ -67,6 +74,15 @@ pub(crate) fn reconcile(format: Format, files: &[PathBuf], all: bool) -> Outcome
             note(&escape::line(&format!("quorate: warning: {name} has no rows; check that its export succeeded")));
         }
     }
+    if ledger.rows == 0 {
+        return Err(Failure::failed("these files have no rows, so nothing was reconciled"));
+    }
+    for (policy, day) in ledger.gaps() {
+        note(&escape::line(&format!(
+            "quorate: warning: {policy} has no export for over {GAP_DAYS} days after {day}, so the sums may lack purchases \
+             that were made and spent meanwhile"
+        )));
+    }
     let mut listing = Listing::new(format);
     let (mut keys, mut wrong) = (0, 0);
     let mut latest = String::new();
@@ -83,8 +99,6 @@ pub(crate) fn reconcile(format: Format, files: &[PathBuf], all: bool) -> Outcome
         note(&format!("quorate: keys that do not add up: {} of {}; {CAUSES}", count(wrong), count(keys)));
         return Ok(Code::Unbalanced);
     }
-    if keys > 0 {
-        note(&format!("keys that add up: all {}; the latest export is of {latest}", count(keys)));
-    }
+    note(&format!("keys that add up: all {}; the latest export is of {latest}", count(keys)));
     Ok(Code::Ok)
 }

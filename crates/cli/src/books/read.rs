@@ -5,6 +5,7 @@ use std::path::Path;
 
 use csv::StringRecord;
 
+use super::UNFINISHED;
 use super::ledger::{Ledger, LedgerError};
 use super::row::ExportRow;
 use crate::input::lines::{Line, Lines};
@@ -19,6 +20,8 @@ pub(super) enum ReadError {
     Io(#[from] io::Error),
     #[error("it is no output of `quorate credits export` as csv, json or jsonl")]
     Format,
+    #[error("its export was interrupted; leave it out, and export again")]
+    Unfinished,
     #[error("line {0} is no whole row of an export: {1}")]
     Row(u64, String),
     #[error("line {0}: {1}")]
@@ -31,15 +34,21 @@ pub(super) fn read(path: &Path, ledger: &mut Ledger) -> Result<(), ReadError> {
     let sample = lines.sample()?;
     // An export of no keys has no line as JSON.
     if sample.first().is_none_or(|line| line.text.trim_start().starts_with('{')) {
-        return read_json(&mut lines, ledger);
+        read_json(&mut lines, ledger)?;
+    } else {
+        let table = Table::detect(sample, ExportRow::FIELDS).ok_or(ReadError::Format)?;
+        read_csv(&table, &mut lines, ledger)?;
     }
-    let table = Table::detect(sample, ExportRow::FIELDS).ok_or(ReadError::Format)?;
-    read_csv(&table, &mut lines, ledger)
+    ledger.end_file();
+    Ok(())
 }
 
 fn read_json(lines: &mut Lines, ledger: &mut Ledger) -> Result<(), ReadError> {
     let mut line = Line::default();
     while lines.next_into(&mut line)? {
+        if line.text.trim() == UNFINISHED {
+            return Err(ReadError::Unfinished);
+        }
         let row = serde_json::from_str(&line.text);
         let row = row.map_err(|error| ReadError::Row(line.number, quoted(&error.to_string())))?;
         ledger.add(row).map_err(|error| ReadError::Ledger(line.number, error))?;
@@ -60,6 +69,7 @@ fn read_csv(table: &Table, lines: &mut Lines, ledger: &mut Ledger) -> Result<(),
         let number = rows.record().number;
         match kind {
             RowKind::RepeatedHeader => continue,
+            RowKind::Cells if rows.exact_cell(0) == UNFINISHED => return Err(ReadError::Unfinished),
             RowKind::Cells if rows.width() == table.columns.len() => {}
             _ => return Err(ReadError::Row(number, "its cells do not match the header".into())),
         }

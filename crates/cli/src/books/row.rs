@@ -9,8 +9,10 @@ use std::cmp::Ordering;
 use jiff::Timestamp;
 use quorate_client::admin::{CreditLot, KeyCredits};
 use quorate_core::Stamp;
+use quorate_core::text::word::parse_bool;
 use quorate_proto::v1;
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::human::count;
 use crate::listing::{Row, guarded};
@@ -72,7 +74,22 @@ pub(super) struct ExportRow {
     plan: Option<String>,
     voided_at: Option<String>,
     void_units: Option<u64>,
+    #[serde(deserialize_with = "any_boolean")]
     incomplete: bool,
+}
+
+/// Also accepts the `TRUE` of a spreadsheet, and the `False` of pandas.
+fn any_boolean<'de, D: Deserializer<'de>>(cell: D) -> Result<bool, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "true or false")]
+    enum Cell {
+        Boolean(bool),
+        Text(String),
+    }
+    match Cell::deserialize(cell)? {
+        Cell::Boolean(value) => Ok(value),
+        Cell::Text(text) => parse_bool(&text).ok_or_else(|| D::Error::custom("`incomplete` must be true or false")),
+    }
 }
 
 impl ExportRow {

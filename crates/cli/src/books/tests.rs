@@ -54,10 +54,10 @@ fn late_void_and_reused_id_keep_the_purchase_in_any_order_of_files() {
     ];
     for _ in 0..files.len() {
         files.rotate_left(1);
-        assert_eq!(reconcile(&files, usize::MAX), "p,a,1200,1050,0,150,1050,1050,0,0,1970-04-01T00:00:00.000000Z");
+        assert_eq!(reconcile(&files, usize::MAX), "p,a,1200,1050,0,150,1050,1050,0,0,0,1970-04-01T00:00:00.000000Z");
     }
     files[1] = csv(&[]);
-    assert_eq!(reconcile(&files, usize::MAX), "p,a,1200,950,0,250,50,50,0,900,1970-04-01T00:00:00.000000Z");
+    assert_eq!(reconcile(&files, usize::MAX), "p,a,1200,950,0,250,50,50,0,900,100,1970-04-01T00:00:00.000000Z");
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn every_format_names_the_same_things() {
         let lines = Vec::from_iter(rows.iter().map(|row| serde_json::to_string(row).unwrap()));
         let json = format!("{{\"rows\":[{}]}}\n", lines.join(","));
         let files = [csv(&rows).repeat(2), lines.join("\n"), json, "{\"rows\":[]}\n".into(), String::new()];
-        let expected = format!("p,{},9,5,0,4,5,5,0,0,1970-01-02T00:00:00.000000Z", crate::listing::guarded(text));
+        let expected = format!("p,{},9,5,0,4,5,5,0,0,0,1970-01-02T00:00:00.000000Z", crate::listing::guarded(text));
         assert_eq!(reconcile(&files, usize::MAX), expected, "{text:?}");
     }
 }
@@ -79,6 +79,8 @@ fn damaged_file_is_refused_with_its_line() {
         (good.replace(",9,", ",-9,"), "line 2 is no whole row of an export: `units` cannot be \"-9\""),
         (good.replace(",9,", ",8,"), "line 2: the lot's `units` are not"),
         (good.replace(".000000Z", ""), "line 2: `at` is no time"),
+        (good.replace("1970-01-01T00:00:00Z", "1/1/70"), "line 2: `start` is no time"),
+        (format!("{good}{}\n", super::UNFINISHED), "its export was interrupted"),
         (good.replace("open", "other"), "line 3 is no whole row"),
         (good[..good.len() - 9].to_owned(), "line 3 is no whole row of an export: its cells do not match"),
         (format!("p,a,open\n{good}"), "line 1 is no whole row of an export: it comes before the header"),
@@ -88,5 +90,35 @@ fn damaged_file_is_refused_with_its_line() {
         let error = reconcile(&[text], usize::MAX);
         assert!(error.starts_with(expected), "{error}");
     }
-    assert!(reconcile(&[good], 400).contains("too many rows"));
+    assert!(reconcile(&[good], 500).contains("too many rows"));
+}
+
+#[test]
+fn units_and_debts_that_the_latest_export_lacks_are_unseen() {
+    let unseen = |files: &[String]| {
+        let sums = reconcile(files, usize::MAX);
+        Vec::from_iter(sums.lines().map(|line| line.rsplit(',').nth(1).unwrap().to_owned()))
+    };
+    let pack = |key, day, added_on| csv(&export(key, day, vec![lot("pack", 9, 9, added_on)], Vec::new(), 0));
+    let debtor = csv(&export("c", 1, Vec::new(), vec![total(31, 4, false)], 4));
+    let spent = csv(&export("d", 1, vec![lot("pack", 9, 0, 0)], vec![total(31, 9, false)], 0));
+    let whole = pack("a", 1, 0) + &pack("b", 1, 0) + &debtor + &spent;
+    assert_eq!(unseen(&[pack("a", 2, 0), whole]), ["0", "9", "4", "0"], "the second export was cut short");
+    assert_eq!(unseen(&[pack("a", 1, 0), pack("a", 3, 2)]), ["9"], "the first export is from the gap of a restore");
+}
+
+#[test]
+fn file_that_another_program_has_saved_names_the_same_things() {
+    let good = csv(&export("a", 1, vec![lot("pack", 9, 4, 0)], vec![total(31, 5, false)], 0));
+    let saved = good.replace("false", "FALSE").replace("1970-01-01T00:00:00Z", "1970-01-01 01:00:00+01");
+    assert_eq!(reconcile(&[good.clone(), saved], usize::MAX), reconcile(&[good], usize::MAX));
+}
+
+#[test]
+fn long_gap_between_exports_is_found() {
+    let mut ledger = Ledger::new(usize::MAX);
+    for day in [80, 1, 40] {
+        ledger.add(export("a", day, Vec::new(), Vec::new(), 0).remove(0)).unwrap();
+    }
+    assert_eq!(Vec::from_iter(ledger.gaps()), [("p", jiff::civil::date(1970, 2, 10))]);
 }

@@ -49,8 +49,8 @@ impl Sighting {
 #[derive(Debug, Default)]
 pub(super) struct Wallet {
     pub(super) changes: Vec<Change>,
-    /// The last erasure that the logs have.
-    pub(super) erased_at_us: Option<i64>,
+    /// The times of the key's erasures.
+    pub(super) erasures: Vec<i64>,
 }
 
 /// All that the logs say about credits.
@@ -58,8 +58,8 @@ pub(super) struct Wallet {
 pub(crate) struct Logs {
     files: Vec<String>,
     sightings: BTreeMap<WalletName, BTreeMap<ChangeName, Vec<Sighting>>>,
-    /// The time of the last erasure, by policy and the key's hash.
-    erasures: HashMap<(String, u64), i64>,
+    /// The times of the erasures, by policy and the key's hash.
+    erasures: HashMap<(String, u64), Vec<i64>>,
     bytes: u64,
 }
 
@@ -86,6 +86,7 @@ impl Logs {
     ) -> Result<(), Failure> {
         let mut view = FileView { file: name.clone(), ..FileView::default() };
         let (mut line, mut first_quote, mut has_audit_lines) = (Line::default(), None, false);
+        let mut is_of_node = false;
         loop {
             let place = |line| Place { file: name.clone(), line: Some(line) };
             match lines.next_into(&mut line) {
@@ -96,6 +97,7 @@ impl Logs {
                     break;
                 }
             }
+            is_of_node = is_of_node || line.text.contains("quorate_node");
             match line::parse(&line.text, prefix) {
                 Ok(Parsed::Change(entry)) => {
                     view.credit_lines += 1;
@@ -103,8 +105,7 @@ impl Logs {
                 }
                 Ok(Parsed::Erasure { policy, stamp }) => {
                     self.bytes += CHANGE_BYTES + policy.len() as u64;
-                    let last = self.erasures.entry((policy, stamp.key_hash)).or_insert(stamp.at_us);
-                    *last = stamp.at_us.max(*last);
+                    self.erasures.entry((policy, stamp.key_hash)).or_default().push(stamp.at_us);
                 }
                 Ok(Parsed::Other { quotes: true }) => {
                     view.quoting_lines += 1;
@@ -135,6 +136,9 @@ impl Logs {
                  those changes again from your payments"
             ));
         }
+        if view.credit_lines == 0 && !is_of_node {
+            report.warn(format!("{name} has no line of a node; each node's log may have changes that the others lack"));
+        }
         self.files.push(name);
         report.files.push(view);
         Ok(())
@@ -161,11 +165,11 @@ impl Logs {
         let mut wallets = BTreeMap::new();
         for ((policy, key), changes) in self.sightings {
             let stamp = changes.values().flatten().find_map(|sighting| sighting.stamp);
-            let erased_at_us = stamp.and_then(|stamp| self.erasures.get(&(policy.clone(), stamp.key_hash)).copied());
+            let erasures = stamp.and_then(|stamp| self.erasures.get(&(policy.clone(), stamp.key_hash)).cloned());
             let merged = changes.into_iter().map(|(name, sightings)| merge(&key, name, sightings, &self.files));
             let mut changes = Vec::from_iter(merged);
             changes.sort_by_key(|change| change.made_us);
-            wallets.insert((policy, key), Wallet { changes, erased_at_us });
+            wallets.insert((policy, key), Wallet { changes, erasures: erasures.unwrap_or_default() });
         }
         wallets
     }

@@ -13,7 +13,8 @@ use std::borrow::Cow;
 /// Maximum number of words in the name of a source: a host and a program, or a pod and a container.
 const SOURCE_WORDS: usize = 2;
 const NEUTRAL_WORDS: &str = "Jan Feb Mar Apr May Jun Jul Aug Sep Oct Nov Dec Mon Tue Wed Thu Fri Sat Sun UTC GMT CET CEST \
-                             BST IST JST EST EDT CST CDT MST MDT PST PDT stdout stderr F";
+                             BST IST JST KST SGT HKT EET EEST WET WEST MSK SAST AWST ACST ACDT AEST AEDT NZST NZDT \
+                             EST EDT CST CDT MST MDT PST PDT stdout stderr F";
 const LEVELS: [&str; 7] = ["trace", "debug", "info", "notice", "warn", "warning", "error"];
 
 /// Returns whether `prefix` is empty, or has the form of a collector's.

@@ -6,7 +6,7 @@ use quorate_core::CreditChange;
 use quorate_proto::v1::RestoreGap;
 use serde::Serialize;
 
-use super::verdict::{Doubt, Skip};
+use super::verdict::{Change, Doubt, Evidence, Skip};
 use crate::exit::Code;
 use crate::output::{View, columns};
 use crate::{caps, human};
@@ -91,9 +91,9 @@ pub(crate) struct Report {
     warnings: Vec<String>,
     /// False if an error has stopped the run.
     finished: bool,
-    /// Whether the logs have a change that is not older than the backup.
+    /// Whether the logs have a change from between the backup and the restore.
     #[serde(skip)]
-    has_recent_change: bool,
+    has_change_of_gap: bool,
 }
 
 impl Report {
@@ -112,8 +112,15 @@ impl Report {
         }
     }
 
-    pub(super) fn add(&mut self, policy: &str, credit: CreditChange, forgives: bool, place: Place, outcome: Outcome) {
-        self.has_recent_change |= !forgives && !matches!(outcome, Outcome::Skipped(Skip::BeforeBackup));
+    pub(super) fn add(&mut self, policy: &str, change: Change, outcome: Outcome) {
+        let Change { credit, evidence, made_us, place, .. } = change;
+        let forgives = evidence == Evidence::Debt;
+        // The old cluster's clock may have been ahead, so a change that is missing counts whatever its time.
+        self.has_change_of_gap |= match outcome {
+            _ if forgives => false,
+            Outcome::Skipped(reason) => reason != Skip::BeforeBackup && made_us < self.restore_us,
+            _ => true,
+        };
         let (list, problem) = match outcome {
             Outcome::Sent => (&mut self.sent, None),
             Outcome::Doubtful(doubt) => (&mut self.doubtful, Some(doubt.to_string())),
@@ -150,9 +157,11 @@ impl Report {
                 "found no add or void in these files; pass the logs of the old cluster's nodes, at the level info"
                     .into(),
             );
-        } else if finished && !self.has_recent_change {
+        } else if finished && !self.has_change_of_gap {
             self.warn(
-                "found no add or void since the backup; check that the logs are complete, and their times right".into(),
+                "found no add or void between the backup and the restore; check that these are the old cluster's logs, \
+                 that they are complete, and their times right"
+                    .into(),
             );
         }
     }

@@ -70,7 +70,7 @@ impl Recovery {
             let Some(joined) = running.join_next().await else { return ended };
             let ((policy, _), outcomes, result) = joined.map_err(Failure::failed)?;
             for (change, outcome) in outcomes {
-                report.add(&policy, change.credit, change.evidence == Evidence::Debt, change.place, outcome);
+                report.add(&policy, change, outcome);
             }
             ended = ended.and(result);
         }
@@ -85,7 +85,7 @@ impl Recovery {
     async fn recover_into(
         &self,
         name: &WalletName,
-        wallet: Wallet,
+        mut wallet: Wallet,
         backup: Option<&KeyCredits>,
         outcomes: &mut Vec<(Change, Outcome)>,
     ) -> Result<(), Failure> {
@@ -99,12 +99,14 @@ impl Recovery {
             return Ok(());
         }
         let cluster = self.admin.credits_get(&name.0, &name.1).await?;
-        let mut known = Known { cluster: &cluster, backup, erased_at_us: wallet.erased_at_us };
-        let mut verdicts = self.timeline.judge(&wallet.changes, known);
+        let judge = |wallet: &Wallet| {
+            self.timeline.judge(&wallet.changes, Known { cluster: &cluster, backup, erasures: &wallet.erasures })
+        };
+        let mut verdicts = judge(&wallet);
         if verdicts.iter().any(|verdict| !matches!(verdict, Verdict::Skip(_))) {
             let key = v1::NamedKey { policy: name.0.clone(), key: name.1.clone() };
-            known.erased_at_us = known.erased_at_us.max(self.admin.credits_recovery(Some(key)).await?.erased_at_us);
-            verdicts = self.timeline.judge(&wallet.changes, known);
+            wallet.erasures.extend(self.admin.credits_recovery(Some(key)).await?.erased_at_us);
+            verdicts = judge(&wallet);
         }
 
         let mut judged = Vec::from_iter(wallet.changes.into_iter().zip(verdicts));

@@ -157,7 +157,7 @@ fn timeline(days: i64) -> Timeline {
 /// Returns the verdicts of a run `days` after the restore.
 fn judge(log: &str, days: i64, cluster: &KeyCredits, backup: Option<&KeyCredits>) -> Vec<Verdict> {
     let wallet = read(log.as_bytes()).0.remove(0);
-    timeline(days).judge(&wallet.changes, Known { cluster, backup, erased_at_us: wallet.erased_at_us })
+    timeline(days).judge(&wallet.changes, Known { cluster, backup, erasures: &wallet.erasures })
 }
 
 #[test]
@@ -169,6 +169,7 @@ fn only_missing_adds_are_sent() {
     let add = |days: i64| lines("add", BACKUP + days * DAY, false);
     let repeat = |days: i64| lines("add", BACKUP + days * DAY, true);
     let old = |days: i64| old_line("add", BACKUP + days * DAY);
+    let erase = |at_us| lines("erase", at_us, false);
     let cases = [
         ("in the gap", add(1), 0, none, None, Missing),
         ("recovered", add(1), 0, lot, None, present),
@@ -186,7 +187,18 @@ fn only_missing_adds_are_sent() {
         ("lost by a restore long ago", add(-11), 30, none, Some(none), forgotten),
         ("between two restores", add(-5), 0, none, None, before),
         ("erased in the gap", add(1) + &lines("erase", BACKUP + DAY + 1, false), 0, none, None, erased),
-        ("bought after an erasure", add(1) + &lines("erase", BACKUP + 1, false), 0, none, None, Missing),
+        ("bought after an erasure", add(1) + &erase(BACKUP - 1), 0, none, None, Missing),
+        ("bought after a lost erasure", add(1) + &erase(BACKUP + 1), 0, none, None, Doubtful(Doubt::AfterErasure)),
+        (
+            "erased again",
+            add(1) + &erase(BACKUP + 1) + &erase(RESTORE + 1),
+            0,
+            none,
+            None,
+            Doubtful(Doubt::AfterErasure),
+        ),
+        ("erased twice in the gap", add(1) + &erase(BACKUP + 1) + &erase(RESTORE - 1), 0, none, None, erased),
+        ("erased since the restore", add(1) + &erase(RESTORE + 1), 0, none, None, erased),
         ("0.6.0, in the gap", old(1), 0, none, None, Missing),
         ("0.6.0, spent long ago", old(-80), 0, none, None, before),
         ("0.6.0, with a slow clock", old(-1), 0, none, None, Doubtful(Doubt::Clock)),
@@ -207,7 +219,7 @@ fn void_is_sent_unless_its_lot_is_forgotten() {
     assert_eq!(judge(&void, 0, none, None), [Verdict::Missing]);
     assert_eq!(judge(&void, 5, none, Some(&with_lot(5))), [Verdict::Skip(Skip::Forgotten)]);
     let of_old_lot = lines("add", BACKUP - 80 * DAY, false) + &void;
-    assert_eq!(judge(&of_old_lot, 0, none, None), [Skip::BeforeBackup, Skip::Forgotten].map(Verdict::Skip));
+    assert_eq!(judge(&of_old_lot, 0, none, None), [Verdict::Skip(Skip::BeforeBackup), Verdict::Missing]);
     let of_first_use = lines("void", BACKUP - 80 * DAY, false) + &lines("add", BACKUP + DAY, false);
     assert_eq!(judge(&of_first_use, 0, none, None), [Verdict::Skip(Skip::BeforeBackup), Verdict::Missing]);
 }
@@ -219,7 +231,7 @@ fn debt_is_forgiven_once() {
         let mut changes = read(log.as_bytes()).0.pop().unwrap_or_default().changes;
         timeline(days).forgive(&mut changes, "k", 5, "backup");
         assert_eq!(changes[0].credit, CreditChange::add("k", "restore-2024-10-04T00:00:00Z", 5));
-        timeline(days).judge(&changes, Known { cluster, backup: Some(none), erased_at_us: None })
+        timeline(days).judge(&changes, Known { cluster, backup: Some(none), erasures: &[] })
     };
     let gift = |id: &str, at_us| lines("add", at_us, false).replace("\"p\"", &format!("\"restore-{id}\""));
     assert_eq!(forgive(gift("2024-09-22T00:00:00Z", BACKUP + DAY), 0, none), [Verdict::Missing]);

@@ -83,6 +83,11 @@ pub(super) enum Doubt {
     Repeat,
     #[error("its node's clock puts it before the backup, yet the cluster lacks it")]
     Clock,
+    #[error(
+        "the key was erased after the backup, and this change came later; erase the key again before you send it, \
+         since an erasure afterward would delete it"
+    )]
+    AfterErasure,
 }
 
 /// The cluster's restores, of which there is at least one, and its time.
@@ -98,7 +103,8 @@ pub(super) struct Known<'a> {
     pub(super) cluster: &'a KeyCredits,
     /// `None` without the backup's file.
     pub(super) backup: Option<&'a KeyCredits>,
-    pub(super) erased_at_us: Option<i64>,
+    /// The times of the key's erasures, in any order.
+    pub(super) erasures: &'a [i64],
 }
 
 impl Timeline {
@@ -130,24 +136,38 @@ impl Timeline {
     /// Returns the verdict on each of a wallet's `changes`.
     pub(super) fn judge(&self, changes: &[Change], known: Known<'_>) -> Vec<Verdict> {
         let mut verdicts = Vec::from_iter(changes.iter().map(|change| self.judge_one(change, known)));
+        for (change, verdict) in changes.iter().zip(&mut verdicts) {
+            if *verdict == Verdict::Missing && self.follows_lost_erasure(change, known) {
+                *verdict = Verdict::Doubtful(Doubt::AfterErasure);
+            }
+        }
         let mut adds = HashMap::new();
         for (change, verdict) in changes.iter().zip(&verdicts).filter(|(change, _)| change.credit.units.is_some()) {
             adds.insert(&change.credit.id, *verdict);
         }
-        // The void of a forgotten lot would store it again with 0 units, which contradicts the earlier exports.
+        // A void shares the fate of its add. If that is older than the backup, the void still has to stop a repeat of it.
         for (change, verdict) in changes.iter().zip(&mut verdicts) {
             let id = &change.credit.id;
             if change.credit.units.is_some() || lot(known.cluster, id).is_some() {
                 continue;
             }
+            let is_in_backup = known.backup.and_then(|backup| lot(backup, id)).is_some();
             *verdict = match (*verdict, adds.get(id)) {
-                (Verdict::Skip(_), _) | (_, Some(Verdict::Missing)) => *verdict,
+                (Verdict::Skip(_) | Verdict::Doubtful(Doubt::AfterErasure), _) | (_, Some(Verdict::Missing)) => {
+                    *verdict
+                }
                 (_, Some(Verdict::Doubtful(doubt))) => Verdict::Doubtful(*doubt),
-                (Verdict::Missing, None) if known.backup.and_then(|backup| lot(backup, id)).is_none() => *verdict,
+                (Verdict::Missing, None | Some(Verdict::Skip(Skip::BeforeBackup))) if !is_in_backup => *verdict,
                 _ => Verdict::Skip(Skip::Forgotten),
             };
         }
         verdicts
+    }
+
+    /// Returns whether the restore has lost both `change` and an erasure before it. A later erasure may then only repeat that one.
+    fn follows_lost_erasure(&self, change: &Change, known: Known<'_>) -> bool {
+        let gap = self.last_gap();
+        change.made_us < gap.restore_us && known.erasures.iter().any(|at| (gap.backup_us..change.made_us).contains(at))
     }
 
     fn judge_one(&self, change: &Change, known: Known<'_>) -> Verdict {
@@ -160,7 +180,9 @@ impl Timeline {
         }
         // The cluster answers the ID of an erased lot as a repeat, for as long as any other.
         let answered_us = if *evidence == Evidence::Repeat { LOT_ID_TTL_US } else { 0 };
-        if known.erased_at_us.is_some_and(|erased| *made_us <= erased.saturating_add(answered_us)) {
+        let may_be_repeat = |erased| erased >= self.last_gap().restore_us && self.follows_lost_erasure(change, known);
+        if known.erasures.iter().any(|&erased| *made_us <= erased.saturating_add(answered_us) && !may_be_repeat(erased))
+        {
             return Verdict::Skip(Skip::Erased);
         }
         let is_in_backup = known.backup.map(|backup| self.has(backup, change) && *evidence != Evidence::Debt);
