@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -100,7 +101,7 @@ def test_last_plan_prices_the_period(
     cluster.call("check", policy="monthly", key=key, cost=used)
     cluster.call("plans/sync", key=key, **change)
     (period,) = cluster.call("usage/get", policy="monthly", key=key)["usage"]
-    assert jq(FILES["invoice.jq"], stdin=json.dumps(period))[0]["cents"] == cents
+    assert jq("-s", FILES["invoice.jq"], stdin=json.dumps(period))[0]["cents"] == cents
 
 
 @pytest.mark.parametrize("module", DRIVERS)
@@ -128,7 +129,9 @@ def test_record_adds_up_with_replays_refunds_and_outages(cluster: Cluster, tmp_p
         "never done": 32,
         "denied": 2048,
     }
-    job = {name: {"customer": module, "id": name, "units": cost} for name, cost in units.items()}
+    job = {
+        name: {"customer": module, "id": name, "units": cost, "created": time.time()} for name, cost in units.items()
+    }
     cluster.call("plans/sync", key=module, plan="starter")
     charges = [("charge", job[name]) for name in ["repeated", "repeated", "refunded", "late refund", "denied"]]
     refunds = [("refund", job[name]) for name in ["refunded", "refunded", "denied"]]
@@ -144,3 +147,13 @@ def test_record_adds_up_with_replays_refunds_and_outages(cluster: Cluster, tmp_p
     assert [line["open"] for line in record()] == [None] * len(units)
     assert sum(line["charged"] for line in record()) == period["used"] == 1 + 4 + 8
     assert all(period["start"][:-1] <= line["at"] < period["end"][:-1] for line in record())
+
+    with contextlib.suppress(subprocess.CalledProcessError):
+        run("connected", [("refund", {**job["repeated"], "id": "old", "created": 0})])
+    assert [line["open"] for line in record() if line["job"]["id"] == "old"] == ["refund"]
+
+
+def test_invoice_fails_for_a_total_without_a_price() -> None:
+    rows = '{"key":"a","plan":null,"used":1} {"key":"b","plan":"pro","used":1}'
+    done = subprocess.run(["jq", "-s", FILES["invoice.jq"]], input=rows, text=True, capture_output=True, check=False)
+    assert (done.returncode, done.stderr) == (5, "no price for the plan of a\n")
