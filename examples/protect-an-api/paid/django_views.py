@@ -49,9 +49,8 @@ class Reports(PaidView):
         topic = request.data.get("topic") if isinstance(request.data, dict) else None
         if not isinstance(topic, str):
             return Response({"detail": "Send a topic"}, 422)
-        replayed = request.META["quorate.decision"].replayed
         try:
-            return Response(once(request.user.get_username(), order_of(request), replayed, lambda: make_report(topic)))
+            return Response(once(request.user.get_username(), order_of(request), lambda: make_report(topic)))
         except StillRunning:
             return Response({"detail": "This order is still running"}, 409)
 

@@ -17,8 +17,7 @@ export const app = express();
 app.post("/reports", express.json(), bill, async (request, response) => {
   const topic = request.body?.topic;
   if (typeof topic !== "string") return response.status(422).json({ error: "Send a topic" });
-  const { replayed } = response.locals.quorate;
-  response.json(await once(customerOf(request), orderId(request), replayed, () => makeReport(topic)));
+  response.json(await once(customerOf(request), orderId(request), () => makeReport(topic)));
 });
 
 if (process.argv[1] === import.meta.filename) app.listen(Number(process.env.PORT ?? 3000), "127.0.0.1");

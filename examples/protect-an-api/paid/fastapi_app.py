@@ -3,7 +3,7 @@ from typing import Annotated, Any
 import quorate
 from fastapi import Body, Depends, FastAPI, Header, HTTPException, Request
 from orders import StillRunning, once, order_id
-from quorate import Decision, Limit
+from quorate import Limit
 from quorate.fastapi import RateLimit
 from reports import make_report
 
@@ -32,14 +32,13 @@ bill = RateLimit(limiter, limits=limits, request_id=order_of, refund_on=range(40
 app = FastAPI()
 
 
-@app.post("/reports")
+@app.post("/reports", dependencies=[Depends(bill)])
 def create_report(
     topic: Annotated[str, Body(embed=True)],
     customer: Customer,
     order: Annotated[str | None, Depends(order_of)],
-    decision: Annotated[Decision, Depends(bill)],
 ) -> Any:
     try:
-        return once(customer, order, decision.replayed, lambda: make_report(topic))
+        return once(customer, order, lambda: make_report(topic))
     except StillRunning:
         raise HTTPException(409, "This order is still running") from None

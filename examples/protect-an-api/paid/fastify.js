@@ -4,8 +4,6 @@ import { customerOf } from "./customers.js";
 import { once, orderId } from "./orders.js";
 import { makeReport } from "./reports.js";
 
-/** @typedef {import("fastify").FastifyRequest & { quorate?: import("quorate").Decision }} Request */
-
 export const client = new Client({ url: process.env.QUORATE_URL, timeoutMs: 3500 });
 /** @type {import("fastify").preHandlerHookHandler} */
 export const bill = fastifyHook({
@@ -19,9 +17,9 @@ export const bill = fastifyHook({
 export const app = Fastify();
 const body = { type: "object", required: ["topic"], properties: { topic: { type: "string" } } };
 // `preHandler` runs after the body has been parsed and validated.
-app.post("/reports", { schema: { body }, preHandler: bill }, async (/** @type {Request} */ request) => {
+app.post("/reports", { schema: { body }, preHandler: bill }, async (request) => {
   const { topic } = /** @type {{ topic: string }} */ (request.body);
-  return once(customerOf(request), orderId(request), request.quorate?.replayed, () => makeReport(topic));
+  return once(customerOf(request), orderId(request), () => makeReport(topic));
 });
 
 if (process.argv[1] === import.meta.filename) await app.listen({ port: Number(process.env.PORT ?? 3000), host: "127.0.0.1" });

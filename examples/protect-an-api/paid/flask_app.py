@@ -25,7 +25,10 @@ def limits(request: Request) -> list[Limit]:
 
 def order_of(request: Request) -> str | None:
     target = request.url.removeprefix(request.host_url.removesuffix("/"))
-    return order_id(request.method, target, request.headers.get("idempotency-key"), request.get_data())
+    body = request.get_data()
+    if len(body) < (request.content_length or 0):
+        raise RuntimeError("`request.form` has consumed the body; call `request.get_data()` before that")
+    return order_id(request.method, target, request.headers.get("idempotency-key"), body)
 
 
 limiter = quorate.Client(timeout=3)
@@ -39,8 +42,6 @@ def create_report() -> Any:
     if not isinstance(topic, str):
         abort(422, "Send a topic")
     try:
-        return once(
-            g.customer, order_of(request), request.environ["quorate.decision"].replayed, lambda: make_report(topic)
-        )
+        return once(g.customer, order_of(request), lambda: make_report(topic))
     except StillRunning:
         abort(409, "This order is still running")

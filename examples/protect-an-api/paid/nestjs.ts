@@ -1,6 +1,6 @@
-import { Controller, HttpCode, Module, Post, Req, Res, UnprocessableEntityException, UseGuards } from "@nestjs/common";
+import { Controller, HttpCode, Module, Post, Req, UnprocessableEntityException, UseGuards } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";
-import type { Request, Response } from "express";
+import type { Request } from "express";
 import { Client, nestGuard } from "quorate";
 import { customerOf } from "./customers.js";
 import { once, orderId } from "./orders.js";
@@ -18,10 +18,10 @@ export const bill = nestGuard<Request>({
 @Controller()
 export class ReportsController {
   @Post("reports") @HttpCode(200) @UseGuards(bill)
-  create(@Req() request: Request, @Res({ passthrough: true }) response: Response) {
+  create(@Req() request: Request) {
     const topic = request.body?.topic;
     if (typeof topic !== "string") throw new UnprocessableEntityException("Send a topic");
-    return once(customerOf(request), orderId(request), response.locals.quorate.replayed, () => makeReport(topic));
+    return once(customerOf(request), orderId(request), () => makeReport(topic));
   }
 }
 

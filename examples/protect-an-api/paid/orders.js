@@ -1,6 +1,6 @@
 import { createHash } from "node:crypto";
 
-// These stand in for a table that all workers share, and for its row locks.
+// These stand in for a table that all workers share, and for its row locks. Delete its rows after 10 minutes.
 const results = new Map();
 const running = new Set();
 
@@ -15,19 +15,18 @@ export function orderId({ method, originalUrl, headers, body }) {
 }
 
 /**
- * Returns the order's stored result for a replay, and otherwise does the work.
+ * Returns the order's stored result, or else does the work.
  * @param {string} customer
  * @param {string | undefined} order
- * @param {boolean | undefined} replayed
  * @param {() => Promise<unknown>} work
  */
-export async function once(customer, order, replayed, work) {
+export async function once(customer, order, work) {
   if (!order) return work();
   const name = JSON.stringify([customer, order]);
   if (running.has(name)) throw Object.assign(new Error("This order is still running"), { statusCode: 409 });
   running.add(name);
   try {
-    if (!(replayed && results.has(name))) results.set(name, await work());
+    if (!results.has(name)) results.set(name, await work());
     return results.get(name);
   } finally {
     running.delete(name);

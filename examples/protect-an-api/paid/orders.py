@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
 
-# These stand in for a table that all workers share, and for its row locks.
+# These stand in for a table that all workers share, and for its row locks. Delete its rows after 10 minutes.
 results: dict[tuple[str, str], Any] = {}
 locks: dict[tuple[str, str], threading.Lock] = defaultdict(threading.Lock)
 
@@ -21,15 +21,15 @@ def order_id(method: str, target: str, key: str | None, body: bytes) -> str | No
     return json.dumps([method, target, key, hashlib.sha256(body).hexdigest()], separators=(",", ":"))
 
 
-def once(customer: str, order: str | None, replayed: bool, work: Callable[[], Any]) -> Any:
-    """Returns the order's stored result for a replay, and otherwise does the work."""
+def once(customer: str, order: str | None, work: Callable[[], Any]) -> Any:
+    """Returns the order's stored result, or else does the work."""
     if order is None:
         return work()
     name = customer, order
     if not locks[name].acquire(blocking=False):
         raise StillRunning
     try:
-        if not (replayed and name in results):
+        if name not in results:
             results[name] = work()
         return results[name]
     finally:

@@ -2,7 +2,7 @@ use axum::extract::{Extension, State};
 use axum::{Json, Router, http::StatusCode, middleware::from_fn, routing::post};
 use quorate_client::Client;
 use quorate_client::identity::{Everyone, Parts};
-use quorate_client::layer::{Decided, RateLimitLayer};
+use quorate_client::layer::RateLimitLayer;
 use serde_json::Value;
 
 use crate::orders::{Order, Results, read_order};
@@ -21,11 +21,10 @@ pub(crate) fn bill(client: &Client) -> RateLimitLayer {
 async fn create_report(
     State(results): State<Results>,
     Extension(order): Extension<Order>,
-    decided: Decided,
     Json(body): Json<Value>,
 ) -> Result<Json<Value>, StatusCode> {
     let topic = body["topic"].as_str().ok_or(StatusCode::UNPROCESSABLE_ENTITY)?;
-    results.once(order, decided.replayed, make_report(topic)).await.map(Json)
+    results.once(order, make_report(topic)).await.map(Json)
 }
 
 pub(crate) fn app(client: &Client) -> Router {

@@ -30,16 +30,15 @@ pub(crate) async fn read_order(mut request: Parts, body: Bytes, next: Next) -> R
 
 type Row = Arc<tokio::sync::Mutex<Option<Value>>>;
 
-/// A stand-in for a table that all workers share, and for its row locks.
+/// A stand-in for a table that all workers share, and for its row locks. Delete its rows after 10 minutes.
 #[derive(Clone, Default)]
 pub(crate) struct Results(Arc<Mutex<HashMap<Order, Row>>>);
 
 impl Results {
-    /// Returns the order's stored result for a replay, and otherwise does the work.
+    /// Returns the order's stored result, or else does the work.
     pub(crate) async fn once(
         &self,
         order: Order,
-        replayed: bool,
         work: impl Future<Output = Result<Value, StatusCode>>,
     ) -> Result<Value, StatusCode> {
         if order.id.is_none() {
@@ -48,8 +47,8 @@ impl Results {
         let row = self.0.lock().expect("no holder panics").entry(order).or_default().clone();
         let mut result = row.try_lock().map_err(|_| StatusCode::CONFLICT)?;
         match &*result {
-            Some(stored) if replayed => Ok(stored.clone()),
-            _ => Ok(result.insert(work.await?).clone()),
+            Some(stored) => Ok(stored.clone()),
+            None => Ok(result.insert(work.await?).clone()),
         }
     }
 }
