@@ -197,7 +197,7 @@ function admitter(factory, settings, otherOptions = []) {
       if (error.code === "cost_above_max") return rejected(PROBLEMS.aboveMax(names));
       if (error.isUnavailable || ["full", "queue_full"].includes(error.code)) return rejected(PROBLEMS.outage(names));
       // Express and Fastify read either member, and NestJS only the second.
-      if (error.code === "idempotency_key_reused") Object.assign(error, { status: 422, statusCode: 422 });
+      if (error.code === "idempotency_key_reused" && !("status" in error)) Object.assign(error, { status: 422, statusCode: 422 });
       throw error;
     }
     const headers = stackedHeaders(decision, response);

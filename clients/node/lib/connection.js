@@ -12,6 +12,8 @@ class Connection {
   #socket;
   #bytesWritten;
   #hasTimedOut = false;
+  /** Whether this was the only request in progress on its connection when that closed. */
+  #wasAlone = false;
 
   /**
    * @param {any} request That of any framework.
@@ -42,12 +44,14 @@ class Connection {
     if (!socket?.server || !this.#request.complete || socket.errored || socket.readableEnded || socket.writableEnded) return false;
     // The handler has written its answer to the socket.
     if (!this.#response.headersSent && socket.bytesWritten > this.#bytesWritten) return false;
-    // A listener for malformed input may destroy the socket without its error.
-    return this.#hasTimedOut || socket.server.listenerCount("clientError") === 0;
+    if (this.#hasTimedOut) return true;
+    // A pipelined CONNECT, or a pipelined request that fails, also destroys the socket without an error. So may a listener for
+    // malformed input.
+    return this.#wasAlone && socket.server.listenerCount("clientError") === 0;
   }
 
   /**
-   * Calls `onClose` when the response closes. Until then, it records the socket's timeout.
+   * Calls `onClose` when the response closes. Until then, it records what ends the socket.
    * @param {() => void} onClose
    * @returns {void}
    */
@@ -57,12 +61,36 @@ class Connection {
     const socket = this.#socket?.server ? response.socket : undefined;
     const record = () => (this.#hasTimedOut = true);
     socket?.on("timeout", record);
+    // The server's own listener frees the parser, which has the connection's latest request.
+    const look = () => (this.#wasAlone = socket.parser?.incoming === this.#request);
+    socket?.prependListener("close", look);
     // A pipeline and compression already come close to the number of listeners at which Node warns.
     if (response.getMaxListeners?.() > 0) response.setMaxListeners(response.getMaxListeners() + 1);
     response.once("close", () => {
-      socket?.off("timeout", record);
+      socket?.off("timeout", record).off("close", look);
       onClose();
     });
+  }
+
+  /**
+   * Calls `action` before the socket is destroyed, as Express does if a handler throws after it has answered.
+   * @param {() => void} action
+   * @returns {() => void} Cancels that.
+   */
+  beforeDestroy(action) {
+    const socket = this.#socket;
+    if (!socket?.server || this.#response.socket !== socket) return () => {};
+    const { destroy } = socket;
+    let isWanted = true;
+    const wrapper = (/** @type {any[]} */ ...args) => {
+      if (isWanted) action();
+      return destroy.apply(socket, args);
+    };
+    socket.destroy = wrapper;
+    return () => {
+      isWanted = false;
+      if (socket.destroy === wrapper) socket.destroy = destroy;
+    };
   }
 
   /**

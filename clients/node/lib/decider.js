@@ -107,7 +107,9 @@ class Decider {
       if (result && !(chargeIfRefunded && isRefundedInFull(result))) return result;
       identity = await identity.successor();
     }
-    throw new QuorateError("idempotency_key_reused", `the request ID was refunded over ${MAX_SUCCESSORS} times; use a new one`);
+    const error = new QuorateError("idempotency_key_reused", `the request ID was refunded over ${MAX_SUCCESSORS} times; use a new one`);
+    // The order is not at fault, and is served once its ID has expired.
+    throw isMiddleware ? Object.assign(error, { status: 503, statusCode: 503 }) : error;
   }
 
   /**

@@ -22,6 +22,8 @@ const { errorText, warn } = require("./warn.js");
 
 /** The longest that a response waits for its refund, which then goes on in the background. */
 const REFUND_WAIT_MS = 1000;
+/** These can be the answer to a lookup, so `refundOn` alone decides whether they are billed. */
+const NOT_FOUND = [404, 410];
 
 /**
  * @typedef {object} Terms The settings of one limiter.
@@ -177,13 +179,21 @@ class Ending {
     const held = new HeldResponse(this.#response, (status) => {
       if (this.#state !== "running" || this.hasLeft || !this.#isRefunded(status)) return undefined;
       return async () => {
+        let isHeld = true;
+        const release = () => {
+          if (!isHeld) return;
+          isHeld = false;
+          stopWatching();
+          try {
+            held.release({});
+          } catch (error) {
+            held.fail(this.#terms.client, error);
+          }
+        };
+        const stopWatching = this.#connection.beforeDestroy(release);
         // In an outage, every response would wait in vain.
         await within(Promise.resolve(this.giveBack()), this.#grant.degraded ? 0 : REFUND_WAIT_MS);
-        try {
-          held.release({});
-        } catch (error) {
-          held.fail(this.#terms.client, error);
-        }
+        release();
       };
     });
   }
@@ -201,8 +211,17 @@ class Ending {
   #end(status) {
     if (this.#state !== "running") return;
     if (status === undefined) this.#state = "left";
-    else if (this.#isRefunded(status) || (this.#grant.replayed && status >= 400)) void this.giveBack();
+    else if (this.#isRefunded(status) || this.#isFailedReplay(status)) void this.giveBack();
     else this.#state = "kept";
+  }
+
+  /**
+   * A replay that fails has served nothing, and its handler may leave the refund to the first request.
+   * @param {number} status
+   * @returns {boolean}
+   */
+  #isFailedReplay(status) {
+    return this.#grant.replayed === true && status >= 400 && !(this.#terms.refundOn && NOT_FOUND.includes(status));
   }
 
   /**

@@ -302,6 +302,18 @@ for (const [name, start, send = overHttp1] of SERVERS) {
     }
   });
 
+  test(`${name}: a repeat that finds nothing is billed if refundOn says so`, async (context) => {
+    for (const [status, bill] of [[404, 1], [409, 0]]) {
+      const app = await application(context, { refundOn });
+      const running = new Promise((resolve) => (app.handler = resolve));
+      const first = app.send({ order: "a" });
+      const response = await running;
+      await app.run(answer(status), { order: "a" });
+      answer(500)(response);
+      assert.deepEqual([await first.status, await app.customer.billed()], [500, bill]);
+    }
+  });
+
   test(`${name}: an ID that comes again with another cost gets 422`, async (context) => {
     const app = await application(context, { refundOn });
     for (const status of [200, 500]) {
@@ -368,6 +380,7 @@ test("a socket that the application destroys counts as 500, and one that malform
     (socket) => socket.write("no request\r\n\r\n"),
     (socket) => socket.end(),
     (socket) => socket.resetAndDestroy(),
+    (socket) => socket.write("CONNECT test:1 HTTP/1.1\r\nhost: test\r\n\r\n"),
     (socket, server) => server.on("clientError", (_, peer) => peer.destroy()) && socket.write("no request\r\n\r\n"),
   ]) {
     const socket = net.connect(new URL(url).port, "127.0.0.1").resume();
@@ -430,6 +443,25 @@ test("a body reaches the handler whole after a slow check", async (context) => {
   const body = "x".repeat(1 << 20);
   const url = await withExpress(express)(context, [customer.options({ refundOn })], async (response) => answer((await text(response.req)) === body ? 200 : 400)(response));
   assert.equal(await overHttp1(url, { order: "a" }, body).status, 200);
+});
+
+test("a pipelined request that destroys the socket does not refund the one before it", async (context) => {
+  const customer = new Customer();
+  const other = (request, _, next) => (request.url === "/" ? next() : request.socket.destroy());
+  let started;
+  const url = await withExpress(express, [other])(context, [customer.options({ refundOn })], (response) => started(response));
+  const socket = net.connect(new URL(url).port, "127.0.0.1").resume();
+  socket.write("GET / HTTP/1.1\r\nhost: test\r\n\r\n");
+  const closed = closing(await new Promise((resolve) => (started = resolve)));
+  socket.write("GET /other HTTP/1.1\r\nhost: test\r\n\r\n");
+  await closed;
+  assert.equal(await customer.billed(), 1);
+});
+
+test("a refunded response is sent although its handler then throws", async (context) => {
+  const customer = new Customer();
+  const url = await withExpress(express)(context, [customer.options({ refundOn })], (response) => fail(answer(502)(response)));
+  assert.deepEqual([await overHttp1(url).status, await customer.billed()], [502, 0]);
 });
 
 test("a replay that has succeeded stands for its whole ID", async (context) => {

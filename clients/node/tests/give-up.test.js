@@ -117,7 +117,7 @@ test("a long chain of denials ends in a denial, and one of refunds in an error",
   const denying = await start(context, { check: (call) => (call["quorate-supersede"].includes("lapsed") ? failure("superseded") : DENIAL) });
   assert.deepEqual([(await admit(denying.client)).status, denying.seen.check.length], [429, 64]);
   const refunding = await start(context, { check: () => failure("superseded") });
-  await assert.rejects(admit(refunding.client), { code: "idempotency_key_reused" });
+  await assert.rejects(admit(refunding.client), { code: "idempotency_key_reused", status: 503 });
 });
 
 test("without give-ups, a late grant is refunded before a repeat, unless it is a replay", async (context) => {

@@ -11,6 +11,7 @@ from wsgiref.util import FileWrapper
 import fastapi
 import flask
 import pytest
+from fastapi.exceptions import RequestValidationError
 from fastapi.testclient import TestClient
 from starlette.background import BackgroundTask
 
@@ -104,7 +105,35 @@ def test_fastapi_bills_by_the_response(
     def handled(status: int) -> None:
         raise KeyError(status)
 
-    assert (TestClient(app, raise_server_exceptions=False).get(path).status_code, billed(fake)) == (status, bill)
+    # Only the dependency sees the exception behind a handled error.
+    due = 0 if build is dependency and path == "/handled/409" else bill
+    assert (TestClient(app, raise_server_exceptions=False).get(path).status_code, billed(fake)) == (status, due)
+
+
+def test_dependency_refunds_a_failed_validation_whatever_error_its_handler_sends(
+    fake: FakeCluster, client: Client
+) -> None:
+    app = limited(dependency, billing(client, refund_on=[422]))
+    app.add_exception_handler(RequestValidationError, lambda *_: fastapi.Response(status_code=400))
+
+    @app.get("/pages/{number}")
+    def page(number: int) -> None: ...
+
+    assert (TestClient(app).get("/pages/text").status_code, billed(fake)) == (400, 0)
+
+
+@pytest.mark.parametrize(("status", "bill"), [(404, 1), (410, 1), (409, 0)])
+def test_replay_that_finds_nothing_is_billed_if_refund_on_says_so(
+    fake: FakeCluster, client: Client, status: int, bill: int
+) -> None:
+    def handler(environ: dict[str, Any], start: Any) -> list[bytes]:
+        is_replay = environ["quorate.decision"].replayed
+        assert is_replay or web.get("/").status_code == status
+        start(f"{status if is_replay else 500} Failed", [])
+        return []
+
+    web = over_wsgi(quorate.wsgi.RateLimitMiddleware(handler, **billing(client, refund_on=[500])))
+    assert (web.get("/").status_code, billed(fake)) == (500, bill)
 
 
 @pytest.mark.parametrize("build", [asgi, dependency])
@@ -312,6 +341,15 @@ def test_flask_bills_by_the_status_after_all_hooks(
     app.get("/")(lambda: ("goods", own))
     app.after_request(lambda _: flask.Response(status=final))
     assert (over_wsgi(app).get("/").status_code, billed(fake)) == (final, bill)
+
+
+def test_flask_refunds_a_response_whose_headers_the_server_refuses(fake: FakeCluster, client: Client) -> None:
+    app = flask.Flask(__name__)
+    quorate.flask.RateLimit(**billing(client, refund_on=[500])).init_app(app)
+    app.get("/")(lambda: "goods")
+    with pytest.raises(ZeroDivisionError):
+        over_wsgi(lambda environ, _: app(environ, lambda *_: 1 / 0)).get("/")
+    assert billed(fake) == 0
 
 
 def test_status_of_flasks_error_page_counts_too(fake: FakeCluster, client: Client) -> None:

@@ -19,6 +19,8 @@ from ._run import Steps
 # The name under which the ASGI scope or the WSGI environment lists the request's bills.
 BILLS = "quorate.bills"
 FAILED = 500
+# These can be the answer to a lookup, so `refund_on` alone decides whether they are billed.
+_NOT_FOUND = (404, 410)
 # The exceptions with which Starlette, Werkzeug and Django report an upload that was cut off.
 _HANG_UPS = ("ClientDisconnect", "ClientDisconnected", "UnreadablePostError")
 
@@ -32,6 +34,8 @@ class Bill:
     is_open = True
     # Whether the handler is known to be at work, so that an error response must be that of a timeout around it.
     is_running = False
+    # The status that the route's exception stands for, whichever error status its handler then sends.
+    raised: int | None = None
 
     def __init__(
         self,
@@ -47,7 +51,11 @@ class Bill:
 
     def is_free(self, status: int) -> bool:
         """Returns whether `status` would end this bill with a refund, provided that the customer is still there."""
-        return self.is_open and (status in self._refund_on or (status >= 400 and self._decision.replayed))
+        return self.is_open and (status in self._refund_on or self._is_failed_replay(status))
+
+    def _is_failed_replay(self, status: int) -> bool:
+        """A replay that fails has served nothing, and its handler may leave the refund to the first request."""
+        return status >= 400 and self._decision.replayed and not (status in _NOT_FOUND and self._refund_on != ())
 
     def respond(self, status: int) -> Steps[None]:
         """Takes the final status. Run it before the response leaves, so that an immediate retry finds its units.

@@ -140,9 +140,9 @@ class Exchange:
         self.has_failed = status >= 400
         free = []
         for bill in self.bills:
-            is_timeout = self._is_outermost and self.has_failed and bill.is_running
+            cause = FAILED if self._is_outermost and bill.is_running else bill.raised
             bill.is_running = False
-            counted = FAILED if is_timeout and bill.is_free(FAILED) else status
+            counted = cause if self.has_failed and cause is not None and bill.is_free(cause) else status
             if bill.is_free(counted):
                 free.append(bill.respond(counted))
         if not free:

@@ -297,7 +297,7 @@ class Guard(Generic[Request]):
             policies = [one.policy for one in limits]
             if isinstance(error, UnavailableError):
                 self._warn("cannot check the policy %s: %s; it has no fallback", " and ".join(policies), error)
-            elif not isinstance(error, CostAboveMaxError):
+            elif not isinstance(error, CostAboveMaxError) and error.kind != "key_reused":
                 self._warn("cannot check the policy %s: %s", " and ".join(policies), error)
             mark_rejected(context)
             return Rejected(*self._responder.failed(policies, error._failure))

@@ -70,15 +70,16 @@ def _follow_route(scope: MutableMapping[str, Any], bill: Bill) -> None:
 
 
 async def _report(scope: MutableMapping[str, Any], bill: Bill, error: BaseException) -> None:
-    """Reports an exception of the route, unless its exchange will see the response to it."""
+    """Reports an exception of the route. If there is an exchange, that ends the bill when it sees the response."""
+    status = error.status_code if isinstance(error, StarletteException) else FAILED
+    status = 422 if isinstance(error, RequestValidationError) else status
     if exchange := scope.get(EXCHANGE):
+        bill.raised = status
         if not isinstance(error, Exception):
             await exchange.fail([bill], error)
     # A WebSocket that was served also ends with an exception.
     elif scope["type"] == "http":
         # The application had started before this limiter was made, so assume FastAPI's own handlers.
-        status = error.status_code if isinstance(error, StarletteException) else FAILED
-        status = 422 if isinstance(error, RequestValidationError) else status
         await finish_steps(bill.fail(error) if status == FAILED else bill.respond(status))
 
 

@@ -2,6 +2,7 @@
 
 import functools
 import inspect
+import sys
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
@@ -204,16 +205,22 @@ def _report_response(_: Flask, response: Response, **__: object) -> None:
             continue
         wait_for_steps(bill.respond(response.status_code))
         body = response.response
+        # Such a bill stays open until the teardown, because the server may still refuse a header.
         if not (bill.is_open and response.is_streamed) or is_file(body, request.environ):
-            bill.keep()
             continue
         response.response = ClosingIterator(watched(cast("Iterable[bytes]", body), bill), getattr(body, "close", None))
+
+
+def _error_of_server() -> BaseException | None:
+    """Returns the exception of `start_response`, which Flask does not pass to a teardown."""
+    _, error, traceback = sys.exc_info()
+    return error if traceback is not None and traceback.tb_frame.f_code.co_name == "wsgi_app" else None
 
 
 def _end_failed_request(
     _: Flask, exception: BaseException | None = None, exc: BaseException | None = None, **__: object
 ) -> None:
-    if (error := exc if exception is None else exception) is None:
+    if (error := next((one for one in (exception, exc, _error_of_server()) if one is not None), None)) is None:
         return
     for verdict in _admitted():
         verdict.permit.discard()

@@ -30,10 +30,11 @@ impl Bill {
     }
 
     /// Refunds the request in the background if `status` is not billed. A replay that fails has served nothing, and its handler
-    /// may leave the refund to the first request, so it gives up its own hold.
+    /// may leave the refund to the first request, so it gives up its own hold. "Not found" can be the answer to a lookup.
     pub(super) fn end_with(&mut self, status: StatusCode) {
         self.is_awaited = false;
-        let is_failed_replay = self.decided.replayed && status.as_u16() >= 400;
+        let is_answer = matches!(status.as_u16(), 404 | 410) && self.rules.refund_on.is_some();
+        let is_failed_replay = self.decided.replayed && status.as_u16() >= 400 && !is_answer;
         if is_failed_replay || self.rules.refund_on.as_ref().is_some_and(|is_refunded| is_refunded(status)) {
             self.refund();
         }

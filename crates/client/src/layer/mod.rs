@@ -240,7 +240,7 @@ impl RateLimitLayer {
     }
 
     /// Refunds the requests whose status `is_refunded` selects, in the background. By default every status is billed, except
-    /// that of a [replay](Self::request_id) from 400 up.
+    /// that of a [replay](Self::request_id) from 400 up. With this method, a replay's 404 and 410 follow it too.
     ///
     /// An error or a panic of the service counts as 500, and so does a body that fails before its first chunk. A gRPC status
     /// counts as its HTTP equivalent. Put a timeout layer inside this one, so that its response counts too.

@@ -175,6 +175,19 @@ async fn replay_that_fails_gives_up_only_its_own_hold() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn replay_that_finds_nothing_is_billed_if_refunds_by_status_say_so() {
+    for (status, billed) in [(404, 1), (410, 1), (409, 0)] {
+        let (cluster, client) = start().await;
+        let id = quorate_client::RequestId::new("order-1").for_middleware();
+        let first = client.check("quota", "k").request_id(id).refund_if_late().await.unwrap();
+        let layer = billing(&client).refund_on(|status| status.is_server_error());
+        send(&client, &layer, "order-1", Ending::Status(status)).await;
+        client.refund(first).await.unwrap();
+        assert_eq!(used(&cluster, "k"), billed, "{status}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn order_that_is_served_after_failures_is_billed_once() {
     let (cluster, client) = start().await;
     let layer = billing(&client).refund_on(|status| status.is_server_error());
