@@ -50,6 +50,7 @@ pub(super) async fn serve(
         .timer(TokioTimer::new())
         .max_header_list_size(caps::HEADER_BYTES as u32)
         .max_concurrent_streams(caps::STREAMS)
+        .max_pending_accept_reset_streams(caps::UNREAD_RESETS)
         .keep_alive_interval(caps::PING_INTERVAL);
     let activity = Arc::new(Activity::new());
     let service = service_fn(|request: Request<Incoming>| {

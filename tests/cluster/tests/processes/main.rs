@@ -44,6 +44,7 @@ mod power_loss;
 mod quick_start;
 mod repair;
 mod reports;
+mod resets;
 mod restarts;
 mod rollout;
 mod settlements;
