@@ -1,4 +1,4 @@
-//! The form in which the gateway counts Envoy's long keys, which the CLI must know too. Not part of the stable API.
+//! The forms in which the gateway counts Envoy's long keys and secrets, which the CLI must know too. Not part of the stable API.
 
 use std::fmt::Write as _;
 
@@ -22,4 +22,9 @@ pub fn shortened(key: String, longest: usize) -> String {
         let _ = write!(short, "{byte:02x}");
     }
     short
+}
+
+/// Returns the text that stands for a secret, which is the key that [`ApiKey`](super::ApiKey) makes of it.
+pub fn hashed(secret: &str) -> String {
+    super::text::digest(secret.as_bytes())
 }

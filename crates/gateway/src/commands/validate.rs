@@ -52,8 +52,10 @@ pub(super) async fn run(settings: &Settings, paths: &[PathBuf], policies: &[Path
 fn check_envoy(settings: &envoy::Settings, paths: &[PathBuf], known: Option<&Policies>) -> Result<(), Error> {
     let summary = envoy::validate(settings, paths)?;
     let named = summary.policy_places.iter().map(|(policy, (file, line))| (policy, file.as_str(), *line));
-    check_policies(named, known)?;
-    report(&summary.to_string(), &summary.warnings)
+    check_policies(named.clone(), known)?;
+    let uses = named.filter_map(|((policy, usage), file, line)| usage.warning(known?.get(policy)?, file, line));
+    let warnings: Vec<String> = summary.warnings.iter().map(ToString::to_string).chain(uses).collect();
+    report(&summary.to_string(), &warnings)
 }
 
 fn check_xds(settings: &envoy::Settings) -> Result<(), Error> {

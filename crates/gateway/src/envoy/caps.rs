@@ -48,6 +48,11 @@ pub(super) const POLICY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two attempts to create the policies if the cluster refuses the gateway's credentials.
 pub(super) const POLICY_REFUSED_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The maximum number of keys whose dropped costs a gateway remembers. Their table takes at most 8 MB.
+pub(super) const DROPPED_COSTS: usize = 65_536;
+/// The longest time for which a dropped cost is remembered if its key has no usage.
+pub(super) const UNUSED_KEY_DROP_TTL: Duration = Duration::from_secs(3600);
+
 /// The time for which a rule's reservation can be settled, unless the rule sets another.
 pub(super) const RESERVATION_TTL: Duration = Duration::from_secs(300);
 /// The time for which the cluster recognizes a resent reservation. It is the shortest that it allows.

@@ -4,9 +4,9 @@
 //!
 //! 1. Earlier reservations are settled, and negative hits are given back.
 //! 2. All hits are checked or reserved. Those that deny the request by themselves go together, 16 to a call.
-//! 3. A hit with its own cost that did not fit is counted past the limit. Under credits, its rule must have `past_use`.
+//! 3. A report that did not fit is counted past the limit.
 //! 4. If the request is denied or fails, its other charges are rolled back. If it is admitted, shadow and quota hits that
-//!    did not fit are counted past the limit.
+//!    did not fit are counted past the limit, and shadow hits under credits within the allowance.
 //!
 //! If several hits share a counter, steps 1 to 3 repeat, so that each sees the ones before it. The exception is a hit
 //! with [`Hit::same_as`], which is not sent.
@@ -22,9 +22,10 @@ use quorate_core::caps::LIMITS_PER_CHECK;
 use quorate_http::throttle::Throttle;
 
 use super::config::Limit;
-use super::request_limits::{Action, Hit, Outcome, RequestLimits};
+use super::cost::Action;
+use super::dropped_costs::DroppedCosts;
+use super::request_limits::{Hit, Outcome, RequestLimits};
 use super::reservations::{self, Reserved};
-use super::unpaid::UnpaidKeys;
 
 /// Returns whether `requested` can be charged with [`at_once`].
 pub(super) fn is_one_check(requested: &RequestLimits, admits_all: bool) -> bool {
@@ -37,7 +38,7 @@ pub(super) fn is_one_check(requested: &RequestLimits, admits_all: bool) -> bool 
 }
 
 /// Charges all hits or none.
-pub(super) async fn at_once(client: &Client, unpaid: &UnpaidKeys, hits: &mut [Hit]) -> Result<(), Error> {
+pub(super) async fn at_once(client: &Client, dropped: &DroppedCosts, hits: &mut [Hit]) -> Result<(), Error> {
     if hits.is_empty() {
         return Ok(());
     }
@@ -49,7 +50,7 @@ pub(super) async fn at_once(client: &Client, unpaid: &UnpaidKeys, hits: &mut [Hi
     let result = check.await;
     for hit in hits {
         record(hit, result.as_ref(), names_policy);
-        unpaid.review(hit);
+        dropped.review(client, hit);
     }
     result.map(drop).or_else(unless_denial)
 }
@@ -59,11 +60,11 @@ pub(super) async fn at_once(client: &Client, unpaid: &UnpaidKeys, hits: &mut [Hi
 pub(super) async fn in_steps(
     client: &Client,
     limits: Option<&Limits>,
-    unpaid: &UnpaidKeys,
+    dropped: &DroppedCosts,
     requested: &mut RequestLimits,
     admits_all: bool,
 ) -> Result<(), Error> {
-    let mut steps = Steps { client, limits, unpaid, admits_all, grants: Vec::new(), failure: None };
+    let mut steps = Steps { client, limits, dropped, admits_all, grants: Vec::new(), failure: None };
     let settled = join_all(requested.settlements.iter().map(|settlement| settlement.run(steps.limits()))).await;
     settled.into_iter().collect::<Result<(), _>>()?;
     for round in rounds(&requested.hits) {
@@ -74,20 +75,22 @@ pub(super) async fn in_steps(
     }
     share_outcomes(&mut requested.hits);
     let is_denied = requested.is_over() && !admits_all;
-    if is_denied || steps.failure.is_some() {
+    let is_admitted = !is_denied && steps.failure.is_none();
+    let is_metered = |hit: &&mut Hit| hit.action == Action::Meter && (is_admitted || hit.is_past_use());
+    join_all(requested.hits.iter_mut().filter(is_metered).map(|hit| count_within_allowance(client, hit))).await;
+    if !is_admitted {
         steps.refund(&mut requested.hits).await;
         share_outcomes(&mut requested.hits);
     } else {
-        // Debt would outlast the window under other algorithms, and falsify what shadow mode predicts.
-        let unfit = requested.hits.iter_mut().filter(|hit| hit.action == Action::Charge && !hit.names_policy());
+        let unfit = requested.hits.iter_mut().filter(|hit| is_counted_if_admitted(hit));
         join_all(unfit.map(|hit| count_past_limit(client, hit))).await;
         // A client that has just started did not know of a policy's credits, which shadow mode must not spend.
         let hits = &requested.hits;
         let stays = |grant: &mut Grant| {
             let at = grant.group[0];
-            let is_shadow = |hit: &Hit| admits_all || hit.is_shadow();
+            let is_shadow = |hit: &Hit| hit.terms.is_shadow;
             let mut sharing = hits.iter().filter(|hit| hit.same_as == Some(at));
-            !(hits[at].outcome.is_some_and(|it| it.has_credits) && is_shadow(&hits[at]) && sharing.all(is_shadow))
+            !(hits[at].outcome.is_some_and(|it| it.credits.is_some()) && is_shadow(&hits[at]) && sharing.all(is_shadow))
         };
         requested.reserved.extend(steps.grants.extract_if(.., stays).filter_map(|grant| grant.reserved));
         steps.refund(&mut requested.hits).await;
@@ -109,6 +112,12 @@ fn is_binding(hit: &Hit, admits_all: bool) -> bool {
     hit.action == Action::Charge && !(admits_all || hit.is_quota || hit.is_shadow())
 }
 
+/// Returns whether `hit` did not fit, and is counted past the limit if the request is admitted even so. Under a named policy,
+/// the debt could outlast the window, and falsify what shadow mode predicts.
+fn is_counted_if_admitted(hit: &Hit) -> bool {
+    hit.action == Action::Charge && !hit.names_policy() && hit.outcome.is_some_and(|outcome| outcome.is_over)
+}
+
 /// Divides the positions of `hits` so that no round has a counter twice.
 fn rounds(hits: &[Hit]) -> Vec<Vec<usize>> {
     let (mut rounds, mut uses) = (Vec::<Vec<usize>>::new(), HashMap::new());
@@ -126,7 +135,7 @@ fn rounds(hits: &[Hit]) -> Vec<Vec<usize>> {
 struct Steps<'a> {
     client: &'a Client,
     limits: Option<&'a Limits>,
-    unpaid: &'a UnpaidKeys,
+    dropped: &'a DroppedCosts,
     admits_all: bool,
     /// The charges to refund if the request is not admitted.
     grants: Vec<Grant>,
@@ -177,7 +186,7 @@ impl<'a> Steps<'a> {
             let decided = result.as_ref().map(|(decision, _)| decision);
             for at in &group {
                 record(&mut hits[*at], decided, names_policy);
-                self.unpaid.review(&mut hits[*at]);
+                self.dropped.review(client, &mut hits[*at]);
             }
             match result {
                 Ok((decision, reserved)) if decision.allowed && hits[group[0]].action == Action::Charge => {
@@ -187,6 +196,16 @@ impl<'a> Steps<'a> {
             }
         }
 
+        // A later hit on the same counter must see a shadow or quota hit that did not fit, so that cannot wait for step 4.
+        for &at in round {
+            let (hit, later) = hits[at..].split_first_mut().expect("a round has positions of hits");
+            if is_counted_if_admitted(hit)
+                && !is_binding(hit, self.admits_all)
+                && later.iter().any(|other| other.counter() == hit.counter())
+            {
+                hit.action = Action::Report;
+            }
+        }
         let reports = hits.iter_mut().enumerate();
         let reports = reports.filter(|(at, hit)| hit.action == Action::Report && round.binary_search(at).is_ok());
         join_all(reports.map(|(_, hit)| count_past_limit(client, hit))).await;
@@ -217,7 +236,7 @@ impl<'a> Steps<'a> {
 /// Adds the cost of `hit` to its counter if the cluster found that it does not fit.
 async fn count_past_limit(client: &Client, hit: &mut Hit) {
     // The client may not have known of the policy's credits when the request arrived.
-    if hit.outcome.is_some_and(|outcome| outcome.has_credits) && !hit.is_past_use() {
+    if hit.outcome.is_some_and(|outcome| outcome.credits.is_some()) && (!hit.is_past_use() || hit.terms.is_shadow) {
         return;
     }
     let Some(outcome) = hit.outcome.as_mut().filter(|outcome| outcome.is_over && !outcome.is_fallback) else { return };
@@ -225,6 +244,23 @@ async fn count_past_limit(client: &Client, hit: &mut Hit) {
         // The debt may have lengthened the wait.
         Ok(after) => outcome.retry_after = outcome.retry_after.map(|wait| wait.max(after.reset_after)),
         Err(error) => log_failure("a hit was not counted past its limit", &error),
+    }
+}
+
+/// Charges a hit that was only peeked at, if its key's allowance covers the cost. A floor of the balance keeps parallel hits
+/// from spending credits.
+async fn count_within_allowance(client: &Client, hit: &mut Hit) {
+    let Some(outcome) = hit.outcome.as_mut().filter(|outcome| !outcome.is_fallback) else { return };
+    let balance = outcome.credits.map_or(0, |balance| balance.max(0).unsigned_abs());
+    if outcome.is_over || hit.cost > outcome.remaining.saturating_sub(balance) {
+        return;
+    }
+    match client.check(hit.limit.policy(), &*hit.key).cost(hit.cost).leave(balance).await {
+        Ok(decision) if decision.allowed => {
+            (outcome.remaining, outcome.is_charged) = (outcome.remaining - hit.cost, true);
+        }
+        Ok(_) => {}
+        Err(error) => log_failure("a hit in shadow mode was not counted", &error),
     }
 }
 
@@ -243,7 +279,11 @@ fn to_check<'a>(hits: &'a [Hit], group: &[usize]) -> CheckSpec<'a> {
         // Envoy cannot delay a request, so a leaky bucket must not queue it.
         check = check.max_delay(Duration::ZERO);
     }
-    if members().all(|hit| is_peek(hit) || hit.action == Action::Predict) { check.peek() } else { check }
+    if members().all(|hit| is_peek(hit) || matches!(hit.action, Action::Meter | Action::Predict)) {
+        check.peek()
+    } else {
+        check
+    }
 }
 
 fn is_peek(hit: &Hit) -> bool {
@@ -290,7 +330,8 @@ fn record(hit: &mut Hit, result: Result<&Decision, &Error>, names_policy: bool) 
         is_shadow: decided.shadow,
         is_fallback: decision.decided_by == DecidedBy::Local,
         is_charged: decided.charged,
-        has_credits: decided.credits().is_some(),
+        credits: decided.credits(),
+        stamp: Some(decided.receipt.stamp),
         limit: decided.limit - extra,
         remaining: decided.remaining.saturating_sub(extra),
         reset_after: match hit.limit {

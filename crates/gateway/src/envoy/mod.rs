@@ -12,6 +12,8 @@
 mod caps;
 mod charge;
 mod config;
+mod cost;
+mod dropped_costs;
 mod error;
 mod key;
 mod metadata;
@@ -27,7 +29,6 @@ mod settings;
 mod stats;
 #[cfg(test)]
 mod tests;
-mod unpaid;
 mod window;
 mod xds;
 
@@ -45,6 +46,7 @@ use tonic::{Request, Response, Status};
 
 use self::config::Config;
 pub use self::config::{ConfigError, Problem, Summary, validate};
+use self::dropped_costs::DroppedCosts;
 use self::error::CallError;
 use self::proto::{RateLimitRequest, RateLimitResponse, RateLimitService, RateLimitServiceServer};
 use self::request_limits::RequestLimits;
@@ -52,7 +54,6 @@ use self::reservations::Settlement;
 use self::response::Answer;
 pub use self::settings::Settings;
 use self::stats::Stats;
-use self::unpaid::UnpaidKeys;
 pub use self::window::POLICIES;
 use crate::missing::MissingPolicies;
 
@@ -79,7 +80,7 @@ struct Shared {
     steps: Arc<Semaphore>,
     stats: Stats,
     failure_log: Throttle,
-    unpaid: UnpaidKeys,
+    dropped: DroppedCosts,
 }
 
 /// Marks a response of the rate limit service as a denial, which its status does not show.
@@ -128,7 +129,7 @@ impl Rls {
             steps,
             stats,
             failure_log,
-            unpaid: UnpaidKeys::default(),
+            dropped: DroppedCosts::default(),
         }));
         if rls.0.subscription.is_some() {
             tracing::info!("Envoy's rate limit service waits for its rules from the xDS server");
@@ -210,7 +211,7 @@ impl Rls {
         let mut requested = RequestLimits::new(request, config.load().as_deref(), settings, stats, has_credits)?;
         let admits_all = settings.shadow_mode;
         if charge::is_one_check(&requested, admits_all) {
-            charge::at_once(client, &self.0.unpaid, &mut requested.hits).await?;
+            charge::at_once(client, &self.0.dropped, &mut requested.hits).await?;
             return Ok(requested);
         }
         // The steps get their own task, because Envoy cancels a call when its timeout passes.
@@ -223,8 +224,8 @@ impl Rls {
         let (permits, shared) = (permits.map_err(|_| CallError::Overloaded)?, Arc::clone(&self.0));
         let steps = tokio::spawn(async move {
             let _permits = permits;
-            let Shared { client, unpaid, .. } = &*shared;
-            charge::in_steps(client, limits.as_ref(), unpaid, &mut requested, admits_all).await.map(|()| requested)
+            let Shared { client, dropped, .. } = &*shared;
+            charge::in_steps(client, limits.as_ref(), dropped, &mut requested, admits_all).await.map(|()| requested)
         });
         Ok(steps.await??)
     }

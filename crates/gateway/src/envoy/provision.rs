@@ -31,6 +31,10 @@ impl Rls {
                 tracing::warn!(?policies, "rules name policies that do not exist; their calls fail until they do");
             }
             warned.unknown = survey.unknown;
+            for warning in survey.warnings.iter().filter(|warning| !warned.uses.contains(warning)) {
+                tracing::warn!("{warning}");
+            }
+            warned.uses = survey.warnings;
             if !survey.lacks_windows {
                 warned.failure = None;
                 sleep(caps::POLICY_INTERVAL).await;
@@ -73,7 +77,12 @@ impl Rls {
         self.0.missing.record(RULES, windows.len() + unknown.len(), !windows.is_empty() || has_no_policy);
         // A descriptor's own limit can have any unit, so all windows are wanted.
         let lacks_windows = Window::policies().iter().any(|policy| !present.contains(&*policy.name));
-        Some(Survey { lacks_windows, unknown: unknown.into_iter().map(str::to_owned).collect() })
+        let warnings = config
+            .policy_places
+            .iter()
+            .filter_map(|((name, usage), (file, line))| usage.warning(set.named(name)?, file, *line));
+        let unknown = unknown.into_iter().map(str::to_owned).collect();
+        Some(Survey { lacks_windows, unknown, warnings: warnings.collect() })
     }
 }
 
@@ -82,12 +91,15 @@ pub(super) struct Survey {
     lacks_windows: bool,
     /// The other policies that rules name and the cluster lacks.
     unknown: Vec<String>,
+    /// The uses of policies that work, but probably not as meant.
+    pub(super) warnings: Vec<String>,
 }
 
 /// The subjects of the last warnings, which are not repeated.
 #[derive(Default)]
 struct Warned {
     unknown: Vec<String>,
+    uses: Vec<String>,
     failure: Option<ErrorKind>,
 }
 

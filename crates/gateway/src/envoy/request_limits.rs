@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::identity::bound_key;
-use quorate_core::Floor;
-use quorate_core::caps::UNITS;
+use quorate_core::{Floor, Stamp};
 
 use super::config::{Config, Level, Limit, Rule};
+use super::cost::{self, Action, Cost, Source, Terms};
 use super::error::CallError;
 use super::proto::{Code, DescriptorStatus, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, Unit};
 use super::reservations::{Reserved, Settlement};
 use super::stats::{self, RuleStats, Stats};
 use super::window::Window;
-use super::{Settings, caps, key};
+use super::{Settings, caps, dropped_costs, key};
 
 /// The work that a request asks for.
 pub(super) struct RequestLimits {
@@ -40,32 +40,18 @@ pub(super) struct Hit {
     /// The index of an earlier hit that charges the request to the same plain key. This one only shares its outcome.
     pub(super) same_as: Option<usize>,
     pub(super) cost: u64,
+    pub(super) source: Source,
     pub(super) floor: Floor,
     /// The time to live, if the cost is reserved. The action is then `Charge`.
     pub(super) reserve: Option<Duration>,
     pub(super) action: Action,
-    /// Whether the cost is the descriptor's own, under credits, and the rule does not say if that is a price.
-    pub(super) may_be_past_use: bool,
+    pub(super) terms: Terms,
     /// `None` if the descriptor has its own limit.
     pub(super) rule: Option<Arc<Rule>>,
     pub(super) is_quota: bool,
     pub(super) stats: Arc<RuleStats>,
     /// `None` if no limit was evaluated: the policy is disabled or failed open, or the key is unlimited.
     pub(super) outcome: Option<Outcome>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
-    /// Counts the request's cost, unless the request is denied.
-    Charge,
-    /// Counts the descriptor's own cost in any case, even past the limit.
-    Report,
-    /// Counts nothing, and asks whether the counter is past the limit.
-    Ask,
-    /// Subtracts the cost.
-    GiveBack,
-    /// Counts nothing, and asks whether the cost would fit.
-    Predict,
 }
 
 /// The state of a hit's counter.
@@ -78,8 +64,10 @@ pub(super) struct Outcome {
     pub(super) is_fallback: bool,
     /// Whether the cost was charged, so that `remaining` is without it.
     pub(super) is_charged: bool,
-    /// Whether the decision has a balance of credits.
-    pub(super) has_credits: bool,
+    /// The key's balance, if its policy has credits.
+    pub(super) credits: Option<i64>,
+    /// The time of the decision, or `None` if an error stands for one.
+    pub(super) stamp: Option<Stamp>,
     pub(super) limit: u64,
     pub(super) remaining: u64,
     pub(super) reset_after: Duration,
@@ -99,31 +87,16 @@ impl Hit {
     }
 
     pub(super) fn is_past_use(&self) -> bool {
-        self.rule.as_ref().is_some_and(|rule| rule.is_past_use == Some(true))
+        self.terms.past_use == Some(true)
     }
 
-    /// Makes a hit in shadow mode change nothing, because a customer has paid for its credits.
-    fn spare_credits(&mut self) {
-        if self.action == Action::GiveBack {
-            self.cost = 0;
-        }
-        if self.action != Action::Ask {
-            (self.action, self.reserve) = (Action::Predict, None);
-        }
-    }
-
-    /// Turns a report under credits into a charge, unless its rule has `past_use`. Otherwise a denied request would be paid
-    /// for.
-    fn charge_only_if_admitted(&mut self) {
-        self.may_be_past_use =
-            self.rule.as_ref().is_some_and(|rule| rule.is_past_use.is_none() && rule.reserve.is_none());
-        if self.action == Action::Report && !self.is_past_use() {
-            self.action = Action::Charge;
-        }
+    /// Returns whether the cost is one for the whole request, which a plain key pays once under any number of rules.
+    fn is_paid_once(&self) -> bool {
+        self.is_plain && (self.source != Source::Own || self.terms.reserves)
     }
 
     pub(super) fn names_policy(&self) -> bool {
-        matches!(self.limit, Limit::Policy(..))
+        self.terms.names_policy
     }
 
     pub(super) fn counter(&self) -> (&str, &str) {
@@ -154,7 +127,7 @@ impl RequestLimits {
             stats.domain_not_found.add(count as u64);
             return Ok(requested);
         };
-        let planner = Planner { request, settings, stats };
+        let planner = Planner { request, settings, stats, has_credits };
         let (mut replaced, mut unlimited) = (HashSet::new(), 0);
         for (position, descriptor) in request.descriptors.iter().enumerate() {
             if let Some(settlement) = Settlement::of(descriptor, position)? {
@@ -171,41 +144,43 @@ impl RequestLimits {
             }
         }
         requested.hits.retain(|hit| !hit.rule.as_ref().is_some_and(|rule| replaced.contains(&*rule.name)));
-        let has_credits = |hit: &Hit| hit.names_policy() && has_credits(hit.limit.policy());
-        for hit in &mut requested.hits {
-            if (settings.shadow_mode || hit.is_shadow()) && has_credits(hit) {
-                hit.spare_credits();
-            }
-        }
         requested.link_plain_keys();
-        for hit in &mut requested.hits {
-            if matches!(hit.action, Action::Report | Action::Ask) && has_credits(hit) {
-                hit.charge_only_if_admitted();
-            }
-        }
         requested.has_free_quota =
             settings.quota_mode && requested.hits.len() + requested.settlements.len() + unlimited < count;
         Ok(requested)
     }
 
     /// Sets [`Hit::same_as`], so that a request which meets several rules is billed once, with their largest floor and
-    /// estimate.
+    /// estimate. It is a report if any of them says so.
     fn link_plain_keys(&mut self) {
         if self.hits.iter().filter(|hit| hit.is_plain).count() < 2 {
             return;
         }
+        let is_charged = |hit: &Hit| matches!(hit.action, Action::Charge | Action::Report);
         let mut firsts = HashMap::new();
-        for (at, Hit { limit, key, action, is_plain, same_as, .. }) in self.hits.iter_mut().enumerate() {
-            if *is_plain && *action == Action::Charge {
-                let first = *firsts.entry((limit.policy(), key.as_str())).or_insert(at);
-                *same_as = (first < at).then_some(first);
-            }
+        let mut links = Vec::new();
+        for (at, hit) in self.hits.iter().enumerate().filter(|(_, hit)| is_charged(hit) && hit.is_paid_once()) {
+            let first = *firsts.entry(hit.counter()).or_insert(at);
+            links.extend((first < at).then_some((at, first)));
         }
-        for at in 0..self.hits.len() {
-            let Hit { same_as: Some(first), floor, reserve, cost, .. } = self.hits[at] else { continue };
+        // A shadow rule does not meter what another rule counts.
+        let mut counted: HashSet<_> = self.hits.iter().filter(|hit| is_charged(hit)).map(Hit::counter).collect();
+        let mut is_repeat = |hit| Hit::is_paid_once(hit) && !counted.insert(Hit::counter(hit));
+        let repeats: Vec<bool> = self.hits.iter().map(|hit| hit.action == Action::Meter && is_repeat(hit)).collect();
+        for (hit, _) in self.hits.iter_mut().zip(repeats).filter(|(_, is_repeat)| *is_repeat) {
+            hit.action = Action::Predict;
+        }
+        for (at, first) in links {
+            let Hit { floor, reserve, cost, action, terms, .. } = self.hits[at];
+            self.hits[at].same_as = Some(first);
             let first = &mut self.hits[first];
             (first.floor, first.reserve, first.cost) =
                 (first.floor.max(floor), first.reserve.max(reserve), first.cost.max(cost));
+            if first.reserve.is_some() {
+                first.action = Action::Charge;
+            } else if action == Action::Report && !terms.is_shadow {
+                (first.action, first.terms.past_use) = (action, terms.past_use);
+            }
         }
     }
 
@@ -244,13 +219,14 @@ enum Resolved {
     Limited(Hit),
 }
 
-struct Planner<'a> {
+struct Planner<'a, F> {
     request: &'a RateLimitRequest,
     settings: &'a Settings,
     stats: &'a Stats,
+    has_credits: F,
 }
 
-impl Planner<'_> {
+impl<F: Fn(&str) -> bool> Planner<'_, F> {
     /// Finds the limit of a descriptor, and adds the names that its rule replaces to `replaced`.
     fn resolve<'a>(
         &self,
@@ -260,15 +236,14 @@ impl Planner<'_> {
         replaced: &mut HashSet<&'a str>,
     ) -> Result<Resolved, CallError> {
         let name = &*self.request.domain;
+        let found = domain.find(&descriptor.entries, self.settings);
         let (limit, key, is_plain, rule, stats) = if let Some(own) = &descriptor.limit {
-            let entries = descriptor.entries.iter().map(|entry| (&*entry.key, &*entry.value));
-            let stats = self.stats.of_values(stats::metric_name(name, entries.clone()));
+            let stats = self.stats.of_values(stats::metric_name(name, found.entries()));
             let stats = stats.unwrap_or_else(|| self.stats.of_rule(&stats::metric_name(name, [("override", "")])));
             let limit = self.own_limit(own).ok_or(CallError::NoUnit(position))?;
-            (limit, key::counter(self.settings, name, entries), false, None, stats)
+            (limit, key::counter(self.settings, name, found.entries()), false, None, stats)
         } else {
-            let Some(found) = domain.find(&descriptor.entries) else { return Ok(Resolved::Unmatched) };
-            let rule = found.rule;
+            let Some(rule) = found.rule else { return Ok(Resolved::Unmatched) };
             replaced.extend(rule.replaces.iter().map(String::as_str));
             let Some(limit) = rule.limit.clone() else { return Ok(Resolved::Unlimited) };
             let stats =
@@ -279,21 +254,31 @@ impl Planner<'_> {
                 Some(value) => bound_key(value.to_owned()),
                 None => key::counter(self.settings, name, found.counted_entries()),
             };
-            (limit, key, plain.is_some(), Some(rule.clone()), stats)
+            (limit, key, plain.is_some(), Some(rule), stats)
         };
-        let reserve = rule.as_ref().and_then(|rule| rule.reserve);
-        let action = match descriptor.hits_addend {
-            _ if descriptor.is_negative_hits => Action::GiveBack,
-            None => Action::Charge,
-            Some(0) => Action::Ask,
-            // The descriptor brings its own estimate.
-            Some(_) if reserve.is_some() => Action::Charge,
-            Some(_) => Action::Report,
+        let names_policy = matches!(limit, Limit::Policy(..));
+        let reserve = rule.and_then(|rule| rule.reserve);
+        let terms = Terms {
+            // A limit from Envoy replaces the rule's, but does not change the kind of the costs.
+            past_use: found.rule.and_then(|rule| rule.is_past_use).or(self.settings.past_use),
+            reserves: reserve.is_some(),
+            names_policy,
+            has_credits: names_policy && (self.has_credits)(limit.policy()),
+            is_shadow: self.settings.shadow_mode || rule.is_some_and(|rule| rule.is_shadow),
         };
-        let reserve = reserve.filter(|_| action == Action::Charge);
-        let usual_cost = reserve.map_or(self.request.hits_addend.max(1).into(), |reserve| reserve.cost);
-        let cost = descriptor.hits_addend.unwrap_or(usual_cost).min(UNITS);
-        let is_quota = self.settings.quota_mode || rule.as_ref().is_some_and(|rule| rule.is_quota);
+        let stated = Cost::of(self.request, descriptor);
+        let action = cost::action(stated, terms);
+        if action == Action::Ask && terms.is_undeclared() {
+            dropped_costs::announce(found.rule.map(Arc::as_ref));
+        }
+        let cost = match reserve {
+            _ if stated.is_negative && action != Action::GiveBack => 0,
+            // A descriptor can bring its own estimate.
+            Some(reserve) if stated.source != Source::Own && !stated.is_negative => reserve.cost,
+            _ => stated.units,
+        };
+        // A free route needs no units above the floor.
+        let is_free = action == Action::Ask && terms.past_use == Some(false);
         Ok(Resolved::Limited(Hit {
             position,
             limit,
@@ -301,12 +286,13 @@ impl Planner<'_> {
             is_plain,
             same_as: None,
             cost,
-            floor: rule.as_ref().map_or(Floor::NONE, |rule| rule.floor),
-            reserve: reserve.map(|reserve| reserve.ttl),
+            source: stated.source,
+            floor: rule.filter(|_| !is_free).map_or(Floor::NONE, |rule| rule.floor),
+            reserve: reserve.filter(|_| action == Action::Charge).map(|reserve| reserve.ttl),
             action,
-            may_be_past_use: false,
-            rule,
-            is_quota,
+            terms,
+            is_quota: self.settings.quota_mode || rule.is_some_and(|rule| rule.is_quota),
+            rule: rule.cloned(),
             stats,
             outcome: None,
         }))

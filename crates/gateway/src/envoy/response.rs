@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use super::config::Limit;
+use super::cost::Action;
 use super::proto::{Code, DescriptorStatus, HeaderValue, RateLimit, RateLimitRequest, RateLimitResponse, Unit};
-use super::request_limits::{Action, Hit, Outcome, RequestLimits};
+use super::request_limits::{Hit, Outcome, RequestLimits};
 use super::stats::Stats;
 use super::{Settings, metadata, reservations};
 

@@ -50,6 +50,13 @@ pub struct Settings {
     /// Keep keys of up to 1,024 bytes whole, instead of 256; the counters of keys between these lengths start anew
     #[arg(long, env = "QUORATE_GATEWAY_LONG_KEYS", value_parser = boolean)]
     pub(super) long_keys: bool,
+    /// For rules without past_use: true if Envoy's costs report past use, false if they are prices [default: guess]
+    #[arg(long, env = "QUORATE_GATEWAY_PAST_USE", value_name = "BOOL", value_parser = boolean)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(super) past_use: Option<bool>,
+    /// Hash the values of the entries with these keys, as hash_value does in a rule; their counters start anew
+    #[arg(long, env = "QUORATE_GATEWAY_HASH_VALUES", value_name = "KEYS", value_delimiter = ',')]
+    pub(super) hash_values: Vec<String>,
     /// Add Retry-After to every denial, or to none [default: if a rule that names a policy denies]
     #[arg(long, env = "QUORATE_GATEWAY_RETRY_AFTER", value_name = "BOOL", value_parser = boolean)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -103,6 +110,11 @@ const REMAINING: &str = "RateLimit-Remaining";
 const RESET: &str = "RateLimit-Reset";
 
 impl Settings {
+    /// Returns whether the values of all entries with this `key` are hashed, unless their rule says otherwise.
+    pub(super) fn hashes(&self, key: &str) -> bool {
+        self.hash_values.iter().any(|listed| listed.trim() == key)
+    }
+
     /// Returns the directory of the YAML files.
     pub fn directory(&self) -> PathBuf {
         let below = [self.runtime_subdirectory.as_deref().unwrap_or_default(), &self.runtime_appdirectory];

@@ -15,5 +15,7 @@ descriptors:
           policy: site-login
 
   - key: api_key
+    # Keys, logs and metrics get a hash in place of the secret.
+    hash_value: true
     rate_limit:
       policy: site-api-key

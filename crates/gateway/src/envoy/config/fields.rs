@@ -30,6 +30,7 @@ pub(super) const DESCRIPTOR: Section = Section(
         "detailed_metric",
         "value_to_metric",
         "share_threshold",
+        "hash_value",
         "metadata",
     ],
 );
@@ -50,6 +51,9 @@ pub(super) const RATE_LIMIT: Section = Section(
 );
 pub(super) const RESERVE: Section = Section("reserve", &["cost", "ttl"]);
 pub(super) const REPLACED: Section = Section("an entry of replaces", &["name"]);
+
+/// The words that envoyproxy/ratelimit lacks.
+const OUR_WORDS: [&str; 6] = ["hash_value", "policy", "key_from", "leave", "reserve", "past_use"];
 
 /// The fields of one mapping that belong to its section.
 pub(super) struct Fields<'a>(Vec<(&'a str, &'a Member)>);
@@ -132,7 +136,7 @@ impl Reader {
         let (word, line) = (member.key.text().unwrap_or_default(), member.key.line);
         match [FILE, DESCRIPTOR, RATE_LIMIT].iter().find(|Section(_, words)| words.contains(&word)) {
             // Only envoyproxy/ratelimit's own words are tolerated.
-            Some(Section(home, _)) if matches!(word, "policy" | "key_from" | "leave" | "reserve" | "past_use") => {
+            Some(Section(home, _)) if OUR_WORDS.contains(&word) => {
                 self.error(line, format!("{word} belongs in {home}"));
             }
             Some(Section(home, _)) => {
@@ -205,6 +209,11 @@ impl Reader {
             return false;
         };
         flag
+    }
+
+    /// Returns a flag that has no default.
+    pub(super) fn choice(&mut self, fields: &Fields<'_>, word: &str) -> Option<bool> {
+        fields.get(word).map(|_| self.flag(fields, word))
     }
 
     pub(super) fn count(&mut self, fields: &Fields<'_>, word: &str) -> Option<u32> {

@@ -1,10 +1,11 @@
 //! Builds the tree of rules from the files. One mistake anywhere refuses the whole set.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_client::identity::envoy::hashed;
 use quorate_core::caps::{RESERVATION, UNITS as UNITS_MAX};
 use quorate_core::text::diagnostics;
 use quorate_core::text::number::whole_in;
@@ -14,8 +15,8 @@ use super::budget::{self, Budget};
 use super::fields::{self, Fields, Reader};
 use super::files::Source;
 use super::problem::{ConfigError, Place, quoted};
-use super::tree::{Config, Level, Limit, Metric, Node, Reserve, Rule};
-use super::{Summary, address, yaml};
+use super::tree::{Config, Level, Limit, Metric, Node, Reserve, Rule, is_exact};
+use super::{Summary, address, secrets, yaml};
 use crate::envoy::proto::Unit;
 use crate::envoy::stats::{self, Stats};
 use crate::envoy::window::Window;
@@ -30,18 +31,19 @@ pub(in crate::envoy) fn load(
     settings: &Settings,
     stats: &Stats,
 ) -> Result<(Config, Summary), ConfigError> {
-    let (reader, config, domain_places, policy_places, levels) = Default::default();
+    let (reader, config, domain_places, plain_secrets, levels) = Default::default();
     let budget = Budget::for_files(sources.iter().map(|source| source.bytes.len()).sum());
     let mut loader =
-        Loader { settings, stats, reader, config, domain_places, policy_places, levels, expanded_bytes: 0, budget };
+        Loader { settings, stats, reader, config, domain_places, plain_secrets, levels, expanded_bytes: 0, budget };
     sources.iter().for_each(|source| loader.file(source));
-    let Loader { reader, config, policy_places, .. } = loader;
+    let Loader { reader, config, .. } = loader;
     if !reader.errors.listed.is_empty() {
         return Err(ConfigError(reader.errors));
     }
     let warnings = reader.warnings.listed.into_iter().collect();
     let (domains, rules) = (config.domains.len(), config.rules.len());
     let source_kind = if sources.iter().any(|source| source.is_resource) { "resource" } else { "file" };
+    let policy_places = config.policy_places.clone();
     Ok((config, Summary { source_kind, sources: sources.len(), domains, rules, policy_places, warnings }))
 }
 
@@ -51,7 +53,8 @@ struct Loader<'a> {
     reader: Reader,
     config: Config,
     domain_places: HashMap<String, Place>,
-    policy_places: BTreeMap<(String, PolicyUse), (String, usize)>,
+    /// The keys of the entries that have got a warning for their secrets.
+    plain_secrets: HashSet<String>,
     /// The `key` and `share_threshold` of each level down to the descriptor that is being read.
     levels: Vec<(String, bool)>,
     expanded_bytes: usize,
@@ -135,7 +138,9 @@ impl Loader<'_> {
         let (key, value) = (self.required_text(&fields, "key", node.line), self.reader.text(&fields, "value"));
         let is_named = key.is_some() && value.is_some();
         let (key, value) = (key.unwrap_or_default(), value.unwrap_or_default());
-        let path = stats::metric_name(path, [(key, value)]);
+        let is_hashed = self.is_hashed(&fields, key, node.line);
+        let hash = (is_hashed && is_exact(value)).then(|| hashed(value));
+        let path = stats::metric_name(path, [(key, hash.as_deref().unwrap_or(value))]);
         self.reader.enter(&path);
         let key_bytes = if level.has_key(key) { 0 } else { budget::DESCRIPTOR_BYTES };
         if !self.allocate(key_bytes + 2 * (key.len() + value.len()) + rule_bytes(&fields, &path), node.line) {
@@ -162,13 +167,35 @@ impl Loader<'_> {
         self.levels.pop();
         self.reader.enter(&path);
         if let Some(first) = level.get(key, value) {
-            let value = if value.is_empty() { "no value".to_owned() } else { format!("value {}", quoted(value)) };
+            let value = if value.is_empty() {
+                "no value".to_owned()
+            } else {
+                format!("value {}", quoted(hash.as_deref().unwrap_or(value)))
+            };
             let text = format!("the descriptor with key {} and {value} is also at {}", quoted(key), first.place);
             self.reader.error(node.line, text);
         } else if is_named {
             let (place, key, value) = (self.reader.place(node.line), key.to_owned(), value.to_owned());
-            level.insert(Node { place, key, value, shares_threshold, has_value_in_metric, rule, below });
+            level.insert(Node { place, key, value, shares_threshold, has_value_in_metric, is_hashed, rule, below });
         }
+    }
+
+    /// Returns whether the values of a descriptor are hashed. Warns once for each `key` that suggests a secret.
+    fn is_hashed(&mut self, fields: &Fields<'_>, key: &str, line: usize) -> bool {
+        let choice = self.reader.choice(fields, "hash_value").or(self.settings.hashes(key).then_some(true));
+        if choice.is_none()
+            && fields.get("share_threshold").is_none()
+            && secrets::is_suggested_by(key)
+            && self.plain_secrets.insert(key.to_owned())
+        {
+            let text = format!(
+                "the values of {} may be secrets, which `quorate keys top`, logs and metrics show; set hash_value: true or list \
+                 the key in QUORATE_GATEWAY_HASH_VALUES, which restarts their counters and overrides, or set hash_value: false",
+                quoted(key)
+            );
+            self.reader.warn(line, text);
+        }
+        choice.unwrap_or(false)
     }
 
     /// Returns the rule of a descriptor, if it has a `rate_limit`.
@@ -195,9 +222,9 @@ impl Loader<'_> {
         if (floor.is_some() || reserve.is_some()) && limit.is_none() && self.reader.flag(&fields, "unlimited") {
             self.reader.error(node.line, "an unlimited rule takes neither leave nor reserve");
         }
-        let is_past_use = fields.get("past_use").map(|_| self.reader.flag(&fields, "past_use"));
-        if is_past_use == Some(true) && (reserve.is_some() || fields.get("policy").is_none()) {
-            self.reader.error(node.line, "past_use needs a policy, and takes no reserve");
+        let is_past_use = self.reader.choice(&fields, "past_use");
+        if is_past_use == Some(true) && reserve.is_some() {
+            self.reader.error(node.line, "past_use: true takes no reserve, whose settlement is always charged");
         }
         let floor: Floor = floor.unwrap_or_default();
         if let Some(Limit::Policy(policy, size)) = &limit {
@@ -206,10 +233,12 @@ impl Loader<'_> {
                 ("leave", PolicyUse::Leave, floor != Floor::NONE),
                 ("reserve", PolicyUse::Reserve, reserve.is_some()),
                 ("requests_per_unit", PolicyUse::CallerLimit, size.is_some()),
+                ("policy", PolicyUse::Shadow, is_shadow || self.settings.shadow_mode),
+                ("policy", PolicyUse::PastUse, is_past_use.or(self.settings.past_use) == Some(true)),
             ] {
                 if is_used && let Some(field) = fields.get(word) {
                     let place = (self.reader.file.to_string(), field.line);
-                    self.policy_places.entry((policy.to_string(), usage)).or_insert(place);
+                    self.config.policy_places.entry((policy.to_string(), usage)).or_insert(place);
                 }
             }
         }
@@ -219,6 +248,7 @@ impl Loader<'_> {
             floor,
             reserve,
             is_past_use,
+            is_guess_announced: false.into(),
             name,
             replaces,
             is_shadow,

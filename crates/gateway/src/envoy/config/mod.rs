@@ -8,6 +8,7 @@ mod load;
 mod lookahead;
 mod problem;
 mod scalar;
+mod secrets;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -26,6 +27,9 @@ use super::Settings;
 use super::stats::Stats;
 use crate::policy_use::PolicyUse;
 
+/// The file and line of the first use of each kind of each policy.
+type PolicyPlaces = BTreeMap<(String, PolicyUse), (String, usize)>;
+
 /// The description of a valid set of files. It displays as one line, without the warnings.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -35,8 +39,7 @@ pub struct Summary {
     sources: usize,
     domains: usize,
     rules: usize,
-    /// The file and line of the first use of each kind of each policy.
-    pub(crate) policy_places: BTreeMap<(String, PolicyUse), (String, usize)>,
+    pub(crate) policy_places: PolicyPlaces,
     /// The places that are accepted but probably not meant, such as a word that has no effect where it stands.
     pub warnings: Vec<Problem>,
 }

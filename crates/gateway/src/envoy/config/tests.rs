@@ -27,7 +27,7 @@ fn mistakes(texts: &[&str]) -> String {
 fn size(config: &Config, descriptor: &str) -> Option<u32> {
     let pairs = descriptor.split(',').filter_map(|entry| entry.split_once('='));
     let entries: Vec<Entry> = pairs.map(|(key, value)| Entry { key: key.into(), value: value.into() }).collect();
-    config.domain("d")?.find(&entries)?.rule.limit.as_ref()?.size()
+    config.domain("d")?.find(&entries, &Settings::default()).rule?.limit.as_ref()?.size()
 }
 
 #[test]
@@ -257,10 +257,8 @@ fn key_from_needs_a_policy_and_a_value_of_its_own_descriptor() {
 }
 
 #[test]
-fn past_use_needs_a_policy_and_no_reservation() {
-    for fields in ["unit: day, requests_per_unit: 1", "policy: p, reserve: {cost: 1}"] {
-        let rule = format!("{{key: k, rate_limit: {{past_use: true, {fields}}}}}");
-        let found = mistakes(&[&format!("domain: d\ndescriptors: [{rule}]")]);
-        assert!(found.starts_with("0.yaml:2: past_use needs a policy, and takes no reserve"), "{found}");
-    }
+fn past_use_takes_no_reservation() {
+    let rule = "{key: k, rate_limit: {past_use: true, policy: p, reserve: {cost: 1}}}";
+    let found = mistakes(&[&format!("domain: d\ndescriptors: [{rule}]")]);
+    assert!(found.starts_with("0.yaml:2: past_use: true takes no reserve"), "{found}");
 }

@@ -3,16 +3,21 @@
 //! Each entry of a descriptor goes one level down: to the node with its exact value, else to the first wildcard that
 //! matches, else to the node without a value. There is no backtracking, and only the last node's rule counts.
 
+use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Write as _;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use prost_types::Struct;
+use quorate_client::identity::envoy::hashed;
 use quorate_core::Floor;
 use quorate_core::text::escape;
 
+use super::PolicyPlaces;
 use super::problem::Place;
+use crate::envoy::Settings;
 use crate::envoy::proto::Entry;
 use crate::envoy::stats::RuleStats;
 use crate::envoy::window::Window;
@@ -23,6 +28,7 @@ pub(in crate::envoy) struct Config {
     pub(super) domains: HashMap<String, Level>,
     /// Every rule, in the order of the files.
     pub(super) rules: Vec<Arc<Rule>>,
+    pub(in crate::envoy) policy_places: PolicyPlaces,
 }
 
 /// The descriptors directly below a domain or another descriptor.
@@ -42,6 +48,8 @@ pub(in crate::envoy) struct Node {
     pub(super) value: String,
     pub(super) shares_threshold: bool,
     pub(super) has_value_in_metric: bool,
+    /// Whether keys and metrics get the hash of an entry's value.
+    pub(super) is_hashed: bool,
     pub(super) rule: Option<Arc<Rule>>,
     pub(super) below: Level,
 }
@@ -55,8 +63,10 @@ pub(in crate::envoy) struct Rule {
     pub(super) key_entry: Option<usize>,
     pub(in crate::envoy) floor: Floor,
     pub(in crate::envoy) reserve: Option<Reserve>,
-    /// Whether a descriptor's own cost has been used already, so that it may become a debt of credits, if the rule says.
+    /// Whether the costs are reports or prices, if the rule says.
     pub(in crate::envoy) is_past_use: Option<bool>,
+    /// Whether the log has said that the rule should.
+    pub(in crate::envoy) is_guess_announced: AtomicBool,
     pub(in crate::envoy) name: String,
     pub(in crate::envoy) replaces: Vec<String>,
     pub(in crate::envoy) is_shadow: bool,
@@ -65,7 +75,7 @@ pub(in crate::envoy) struct Rule {
     pub(in crate::envoy) stats: Arc<RuleStats>,
     pub(super) metric: Metric,
     /// The domain, keys and values that lead to the rule, as its metrics name them.
-    pub(super) path: String,
+    pub(in crate::envoy) path: String,
 }
 
 /// The estimate that a rule reserves, and the time for which it can be settled.
@@ -169,15 +179,22 @@ impl Level {
         self.nodes.push(node);
     }
 
-    /// Returns the rule for `entries`, if there is one.
-    pub(in crate::envoy) fn find<'a>(&'a self, entries: &'a [Entry]) -> Option<Match<'a>> {
+    /// Follows `entries` as far as they match.
+    pub(in crate::envoy) fn find<'a>(&'a self, entries: &'a [Entry], settings: &Settings) -> Match<'a> {
         let (mut level, mut nodes) = (self, Path::new());
         for entry in entries {
-            let node = level.step(entry)?;
+            let Some(node) = level.step(entry) else { break };
             nodes.push(node);
             level = &node.below;
         }
-        Some(Match { rule: nodes.last()?.rule.as_ref()?, entries, nodes })
+        let rule = nodes.last().filter(|_| nodes.len() == entries.len()).and_then(|node| node.rule.as_ref());
+        let mut shown = Cow::Borrowed(entries);
+        for (at, Entry { key, value }) in entries.iter().enumerate() {
+            if nodes.get(at).map_or_else(|| settings.hashes(key), |node| node.is_hashed) && !value.is_empty() {
+                shown.to_mut()[at].value = hashed(value);
+            }
+        }
+        Match { rule, entries: shown, nodes }
     }
 
     fn step(&self, entry: &Entry) -> Option<&Node> {
@@ -199,17 +216,23 @@ impl Node {
     }
 }
 
-/// A rule, and the way that a descriptor took to it.
+/// The way that a descriptor has taken through the tree, and the rule at its end.
 pub(in crate::envoy) struct Match<'a> {
-    pub(in crate::envoy) rule: &'a Arc<Rule>,
-    entries: &'a [Entry],
+    pub(in crate::envoy) rule: Option<&'a Arc<Rule>>,
+    /// The descriptor's entries, with hashes in place of secrets.
+    entries: Cow<'a, [Entry]>,
     nodes: Path<'a>,
 }
 
 impl Match<'_> {
+    /// Returns the descriptor's keys and values.
+    pub(in crate::envoy) fn entries(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
+        self.entries.iter().map(|entry| (&*entry.key, &*entry.value))
+    }
+
     /// Returns the value that the rule's `key_from` names, unless it is empty, which no key may be.
     pub(in crate::envoy) fn plain_value(&self) -> Option<&str> {
-        Some(&*self.entries[self.rule.key_entry?].value).filter(|value| !value.is_empty())
+        Some(&*self.entries[self.rule?.key_entry?].value).filter(|value| !value.is_empty())
     }
 
     /// Returns the keys and values that name the counter. All values under `share_threshold` have its pattern.
@@ -220,13 +243,21 @@ impl Match<'_> {
 
     /// Returns the keys and values of the metric name, if it depends on the request.
     pub(in crate::envoy) fn metric_entries(&self) -> Option<impl Iterator<Item = (&str, &str)>> {
-        let is_detailed = self.rule.metric == Metric::Detailed;
-        let pairs = self.counted_entries().zip(&self.nodes);
-        let pairs = pairs.map(move |((key, value), node)| {
-            (key, if is_detailed || node.has_value_in_metric { value } else { &*node.value })
+        let metric = self.rule?.metric;
+        let pairs = self.counted_entries().zip(&self.nodes).map(move |((key, value), node)| {
+            let is_secret = node.is_hashed && is_exact(&node.value);
+            (
+                key,
+                if metric == Metric::Detailed || node.has_value_in_metric || is_secret { value } else { &*node.value },
+            )
         });
-        (self.rule.metric != Metric::Plain).then_some(pairs)
+        (metric != Metric::Plain).then_some(pairs)
     }
+}
+
+/// Returns whether a descriptor's `value` matches only itself.
+pub(super) fn is_exact(value: &str) -> bool {
+    !value.is_empty() && !value.contains('*')
 }
 
 /// Returns `key_value`, or the key alone if the value is empty.

@@ -127,6 +127,7 @@ async fn own_limit_replaces_the_rule_but_keeps_its_counter() {
 async fn shadow_mode_counts_without_denying() {
     let service = Service::new(SHADOW).await;
     service.expect(&[("soft=a", "OK 1"), ("x3 soft=a ten=a", "OK 0 7"), ("soft=a,+0,@10", "OK 6")]).await;
+    service.expect(&[("soft=a soft=a,@10", "OK 0 4")]).await;
     let service = Service::with("", |settings| settings.shadow_mode = true).await;
     service.expect(&[("one=a ten=a", "OK 0 9"), ("one=a ten=a", "OK over 8")]).await;
 }

@@ -67,3 +67,28 @@ async fn key_whose_reported_use_did_not_fit_is_denied_until_it_has_more() {
 async fn shadow_rule_spends_no_credits() {
     assert_answers(&[("trial=a", "OK 10", 10), ("trial=a,+4", "OK 10", 10), ("trial=a price=a", "OK 10 9", 9)]).await;
 }
+
+#[tokio::test]
+async fn shadow_rule_counts_within_the_allowance() {
+    let rules = format!(
+        "{PAID}  - {{key: late, shadow_mode: true, rate_limit: {{policy: wallet, key_from: late, past_use: true}}}}"
+    );
+    let service = Service::new(&rules).await;
+    service.apply(&WALLET.replace("limit = 0", "limit = 20")).await;
+    service.cluster.change_credits("wallet", CreditChange::add("a", "order", 10)).unwrap();
+    service
+        .expect(&[
+            ("trial=a,+4 one=1", "OK 26 0"),
+            ("trial=a,+4 one=1", "OVER_LIMIT 26 over"),
+            ("late=a,+2 one=1", "OVER_LIMIT 24 over"),
+            ("trial=a late=a", "OK 23 24"),
+            ("trial=a price=a", "OK 23 22"),
+            ("trial=a,-3", "OK 22"),
+        ])
+        .await;
+    futures::future::join_all((0..20).map(|_| service.ask("late=a,+3"))).await;
+    let used = service.cluster.recorded_usage("wallet", "a").unwrap()[0].used;
+    assert_eq!((used, service.cluster.credits("wallet", "a").unwrap().balance), (20, 10));
+    let warnings = service.rls.survey().unwrap().warnings;
+    assert!(warnings.len() == 1 && warnings[0].contains("d.yaml:11: policy \"wallet\" has credits"), "{warnings:?}");
+}

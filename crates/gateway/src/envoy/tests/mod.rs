@@ -2,9 +2,11 @@
 
 mod answers;
 mod charging;
+mod costs;
 mod credits;
 mod lifecycle;
 mod plans;
+mod secrets;
 
 use std::fs;
 
@@ -48,6 +50,15 @@ impl Service {
         let (root, mut settings) = directory(&format!("{RULES}{rules}"));
         configure(&mut settings);
         Service { rls: Rls::new(settings, cluster.connect().await.unwrap()).unwrap(), cluster, root }
+    }
+
+    /// Applies `policies`, and waits until the service knows them.
+    async fn apply(&self, policies: &str) {
+        let before = self.rls.0.client.policy_defs().version();
+        self.cluster.apply_toml(policies).unwrap();
+        while self.rls.0.client.policy_defs().version() == before {
+            tokio::task::yield_now().await;
+        }
     }
 
     async fn call(&self, request: RateLimitRequest) -> Result<RateLimitResponse, Status> {

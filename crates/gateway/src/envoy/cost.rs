@@ -1,0 +1,94 @@
+//! The meaning of a cost. `docs/gateway/envoy.md` shows [`action`] as a table.
+//!
+//! A cost is a *price*, which a request pays to be admitted, or a *report* of what a request has already used. A call does
+//! not say which, so a rule declares that with `past_use`. For a rule that does not, `dropped_costs` makes up for a wrong guess.
+
+use quorate_core::caps::UNITS;
+
+use super::proto::{RateLimitDescriptor, RateLimitRequest};
+
+/// The place in which Envoy has put a cost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    /// The descriptor has its own `hits_addend`.
+    Own,
+    /// The request has one, as from the filter state.
+    Request,
+    /// Neither has, so the cost is 1.
+    Default,
+}
+
+/// A descriptor's cost, as Envoy has sent it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Cost {
+    pub(super) source: Source,
+    pub(super) units: u64,
+    pub(super) is_negative: bool,
+}
+
+impl Cost {
+    pub(super) fn of(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> Cost {
+        let (source, units) = match (descriptor.hits_addend, request.hits_addend) {
+            (Some(units), _) => (Source::Own, units.min(UNITS)),
+            (None, 0) => (Source::Default, 1),
+            (None, units) => (Source::Request, units.into()),
+        };
+        Cost { source, units, is_negative: descriptor.is_negative_hits }
+    }
+}
+
+/// The properties of a descriptor's limit that give its cost a meaning.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Terms {
+    /// The rule's `past_use`, or else the gateway's setting.
+    pub(super) past_use: Option<bool>,
+    pub(super) reserves: bool,
+    pub(super) names_policy: bool,
+    pub(super) has_credits: bool,
+    /// Whether the rule or the whole gateway is in shadow mode.
+    pub(super) is_shadow: bool,
+}
+
+impl Terms {
+    /// Returns whether the gateway has to guess the kind of the costs. An estimate is always a price.
+    pub(super) fn is_undeclared(self) -> bool {
+        self.past_use.is_none() && !self.reserves
+    }
+}
+
+/// The effect of a cost on its counter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Counts the cost if it fits, and the request is admitted.
+    Charge,
+    /// Counts the cost in any case, even past the limit.
+    Report,
+    /// Counts nothing, and asks whether the key has run out.
+    Ask,
+    /// Subtracts the cost.
+    GiveBack,
+    /// Asks whether the cost would fit, and counts it if the allowance alone covers it.
+    Meter,
+    /// Counts nothing, and asks whether the cost would fit.
+    Predict,
+}
+
+/// Returns what `cost` does under `terms`.
+pub(super) fn action(cost: Cost, terms: Terms) -> Action {
+    // A customer has paid for its credits. Negative hits would return those first, and a settlement could take them.
+    let spares_credits = terms.is_shadow && terms.has_credits;
+    match (cost.source, terms.past_use) {
+        _ if cost.is_negative && spares_credits => Action::Predict,
+        _ if cost.is_negative => Action::GiveBack,
+        _ if cost.units == 0 => Action::Ask,
+        _ if spares_credits && terms.reserves => Action::Predict,
+        _ if spares_credits => Action::Meter,
+        _ if terms.reserves => Action::Charge,
+        // Envoy also reports a request that it has refused, at the default cost. That must add no debt.
+        (Source::Default, Some(true)) if terms.names_policy => Action::Charge,
+        (_, Some(true)) => Action::Report,
+        // A wrong guess must not make a customer pay for a request that was denied.
+        (Source::Own, None) if !terms.has_credits => Action::Report,
+        _ => Action::Charge,
+    }
+}

@@ -1,0 +1,48 @@
+//! Rules that hash the values of their entries.
+
+use super::*;
+
+/// The first half of the SHA-256 of `abc`.
+const HASH: &str = "ba7816bf8f01cfea414140de5dae2223";
+const DAY: &str = "rate_limit: {unit: day, requests_per_unit: 5}";
+
+#[tokio::test]
+async fn keys_and_metrics_have_only_the_hash() {
+    let rules = format!(
+        "  - {{key: any, hash_value: true, detailed_metric: true, {DAY}}}
+  - {{key: exact, value: abc, hash_value: true, descriptors: [{{key: path, value_to_metric: true, {DAY}}}]}}
+  - {{key: star, value: 'a*', hash_value: true, {DAY}}}
+  - {{key: plain, hash_value: true, rate_limit: {{policy: bucket, key_from: plain}}}}
+  - {{key: listed, {DAY}}}"
+    );
+    let service = Service::with(&rules, |settings| settings.hash_values = vec!["listed".into()]).await;
+    let calls = "any=abc any=abc,@9 exact=abc,path=p star=abc plain=abc listed=abc other=o,listed=abc,@9";
+    service.expect(&[(calls, "OK 4 7 4 4 1 4 8")]).await;
+    for key in ["any=#", "exact=#|path=p", "star=#", "listed=#", "other=o|listed=#"] {
+        assert!(service.cluster.granted("envoy/day", &format!("d|{}", key.replace('#', HASH))) > 0, "{key}");
+    }
+    assert_eq!(service.cluster.granted("bucket", HASH), 1);
+
+    let mut shown = service.rls.0.config.load().as_ref().unwrap().dump();
+    service.rls.write_metrics(&mut shown);
+    assert!(!shown.contains("abc"), "{shown}");
+    for label in [format!("key1=\"any_{HASH}\""), format!("key1=\"exact_{HASH}\",key2=\"path_p\"")] {
+        assert!(shown.contains(&label), "{label} is not in\n{shown}");
+    }
+}
+
+#[tokio::test]
+async fn rule_that_does_not_hash_keeps_its_keys_and_gets_one_warning() {
+    let rules = format!(
+        "  - {{key: X-Api-Key, {DAY}}}
+  - {{key: X-Api-Key, value: abc, {DAY}}}
+  - {{key: tokens, {DAY}}}
+  - {{key: token, hash_value: false, {DAY}}}"
+    );
+    let service = Service::new(&rules).await;
+    service.expect(&[("X-Api-Key=b", "OK 4")]).await;
+    assert_eq!(service.cluster.granted("envoy/day", "d|X-Api-Key=b"), 1);
+    let warnings = validate(&service.rls.0.settings, &[]).unwrap().warnings;
+    let expected = "d.yaml:7: the values of \"X-Api-Key\" may be secrets";
+    assert!(warnings.len() == 1 && warnings[0].to_string().contains(expected), "{warnings:?}");
+}
