@@ -150,7 +150,7 @@ pub enum Command {
     /// Give single keys other numbers than their policy has
     #[command(subcommand, display_order = 8)]
     Override(overrides::OverrideCommand),
-    /// Find the keys with the most checks or denials
+    /// Find the keys with the most checks or denials, or the hash of a secret
     #[command(subcommand, display_order = 7)]
     Keys(keys::KeysCommand),
     /// Show why a key is allowed or denied

@@ -1,17 +1,23 @@
-//! `quorate keys top`: names the keys with the most checks or denials.
+//! `quorate keys`: names the keys with the most checks or denials, and the key that stands for a secret.
 
+use std::io::{BufRead as _, IsTerminal as _, Read as _, stdin};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_client::admin::TopQuery;
+use quorate_client::identity::envoy::hashed;
 use quorate_core::text::number::whole_in;
+use serde::Serialize;
 
 use crate::argument_error::ArgumentError;
-use crate::exit::{Code, Outcome};
+use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
-use crate::output::{note, show};
+use crate::output::{View, note, show};
 use crate::views::keys::{PAST_DENIALS, TopView};
 use crate::{connect, duration};
+
+/// The longest secret, which is more than a header can hold.
+const SECRET_BYTES: u64 = 1 << 20;
 
 /// The subcommands of `keys`.
 #[derive(Debug, Subcommand)]
@@ -19,6 +25,8 @@ use crate::{connect, duration};
 pub enum KeysCommand {
     /// Name the keys with the most checks or denials in the whole cluster
     Top(TopArgs),
+    /// Read a secret, such as an API key, from standard input, and print the hash under which it is counted
+    Hash,
 }
 
 /// Arguments of `keys top`.
@@ -56,7 +64,43 @@ pub(super) fn parse_window(text: &str) -> Result<Duration, ArgumentError> {
 /// # Errors
 /// Fails if the policy does not exist or the cluster does not respond.
 pub async fn run(global: &Global, command: KeysCommand) -> Outcome {
-    let KeysCommand::Top(args) = command;
+    match command {
+        KeysCommand::Top(args) => top(global, args).await,
+        KeysCommand::Hash => hash(global),
+    }
+}
+
+#[derive(Serialize)]
+struct HashView {
+    hash: String,
+}
+
+impl View for HashView {
+    fn table(&self) -> String {
+        format!("{}\n", self.hash)
+    }
+}
+
+fn hash(global: &Global) -> Outcome {
+    if stdin().is_terminal() {
+        note("Enter the secret:");
+    }
+    let mut line = String::new();
+    let read = stdin().lock().take(SECRET_BYTES + 1).read_line(&mut line);
+    let length =
+        read.map_err(|error| Failure::usage(format!("cannot read the secret from standard input: {error}")))?;
+    // The value of a header has no space around it either.
+    let secret = line.trim_start_matches('\u{feff}').trim();
+    if secret.is_empty() || length as u64 > SECRET_BYTES {
+        return Err(Failure::usage(format!(
+            "the first line of standard input must be a secret of 1 to {SECRET_BYTES} bytes"
+        )));
+    }
+    show(global.output, &HashView { hash: hashed(secret) })?;
+    Ok(Code::Ok)
+}
+
+async fn top(global: &Global, args: TopArgs) -> Outcome {
     let mut query = TopQuery::default();
     (query.policy, query.denied) = (args.policy, args.denied);
     (query.window, query.count) = (Some(args.window), Some(args.count));

@@ -54,7 +54,7 @@ use crate::output::{self, Format};
 /// # Errors
 /// Returns the command's failure, with its message and exit code.
 pub fn run(cli: Cli) -> Outcome {
-    let Cli { mut global, command } = cli;
+    let Cli { mut global, mut command } = cli;
     let is_listing = matches!(
         command,
         Command::Usage(_)
@@ -70,7 +70,8 @@ pub fn run(cli: Cli) -> Outcome {
     let is_offline = matches!(
         command,
         Command::Backtest(_) | Command::Completions(_) | Command::Context(_) | Command::Man(_) | Command::Version
-    ) || matches!(&command, Command::Cert(command) if command.is_offline());
+    ) || matches!(&command, Command::Cert(command) if command.is_offline())
+        || matches!(command, Command::Keys(keys::KeysCommand::Hash));
     if !is_offline {
         global.credentials.resolve(Environment::read(), &mut global.endpoints);
     }
@@ -79,7 +80,8 @@ pub fn run(cli: Cli) -> Outcome {
         Command::Bench(args) => args.targets_url() || global.endpoints.is_some(),
         _ => global.endpoints.is_some(),
     };
-    let warnings = key_warnings::find(&global, &command);
+    key_warnings::hash_secrets(&global, &mut command);
+    let warnings = key_warnings::find(&global, &mut command);
     let outcome = dispatch(&global, command);
     if global.cluster.has_stale_read() {
         output::note(

@@ -5,6 +5,7 @@ mod bench;
 mod checks;
 mod clients;
 mod errors;
+mod hashed_keys;
 mod keys;
 mod operations;
 mod probes;
@@ -14,6 +15,7 @@ mod unusable;
 pub(crate) use self::bench::ClusterChecker;
 pub(crate) use self::checks::{block, check, reset};
 pub(crate) use self::clients::{admin, admin_at, prefer_other_nodes, rotate_endpoints, with_all_nodes};
+pub(crate) use self::hashed_keys::{hashed_key, is_known};
 pub(crate) use self::keys::*;
 pub(crate) use self::operations::{
     PolicyUpdate, cluster, cluster_init, keep_shared_plans, policy_apply, policy_remove,

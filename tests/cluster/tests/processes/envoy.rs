@@ -1,6 +1,7 @@
-//! Envoy's rate limit service on a real cluster: the policies that it creates, and its reservations.
+//! Envoy's rate limit service on a real cluster: the policies that it creates, its reservations, and its hashed keys.
 
 use std::fs;
+use std::io::Write as _;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -9,8 +10,9 @@ use quorate_gateway::envoy::proto::{
     Code, Entry, RateLimitDescriptor, RateLimitRequest, RateLimitResponse, RateLimitService as _,
 };
 use quorate_gateway::envoy::{Rls, Settings};
-use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::{apply, init_cluster, yearly};
+use quorate_tests::harness::tool::{end, run};
+use quorate_tests::harness::{Cluster, command};
 use quorate_tests::wait::until;
 
 const RULES: &str = "domain: d
@@ -100,4 +102,28 @@ async fn estimates_are_held_until_any_gateway_settles_them(gateways: &[Rls]) {
         }
         assert_eq!(remaining().await, 120, "a repeated settlement changes nothing");
     }
+}
+
+#[tokio::test]
+async fn tool_finds_a_hashed_key_from_its_plain_text() {
+    let cluster = Cluster::start(1);
+    let admin = init_cluster(cluster.endpoints(), Some(1)).await;
+    apply(&admin, &yearly("api", 5)).await;
+    let tool = |line: &str| run("quorate", line.split(' ').chain(["--endpoints", &cluster.endpoints()[0], "--json"]));
+    let hash = "ba7816bf8f01cfea414140de5dae2223";
+    let descriptor = format!("d|route=a|key={hash}");
+    // The rule had the plain key before it hashed that.
+    for key in ["d|route=a|key=abc", &descriptor, hash] {
+        assert_eq!(tool(&format!("check api {key}")).code, 0);
+    }
+    for (typed, found) in [("abc", hash), ("d|route=a|key=abc", &descriptor), ("other", "other")] {
+        assert_eq!(tool(&format!("explain {typed}")).json()["key"], found);
+        let output = tool(&format!("override set api {typed} --limit 9"));
+        assert_eq!((output.code, output.stderr.contains("the hashed form")), (0, typed != found), "{output:?}");
+    }
+    assert!(!tool("override ls").stdout.contains("abc"));
+
+    let mut secret = tempfile::NamedTempFile::new().unwrap();
+    secret.write_all(b"abc\r\n").unwrap();
+    assert_eq!(end(command("quorate").args(["keys", "hash"]).stdin(secret.reopen().unwrap())).stdout.trim(), hash);
 }

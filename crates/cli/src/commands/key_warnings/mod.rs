@@ -1,6 +1,6 @@
-//! The warnings for a command whose key probably matches no request, or for which it can have no effect.
+//! The key that a command means, and the warnings if it probably matches no request, or the command can have no effect.
 //!
-//! They are found before the command runs, because it may give the key state. They never change its result, and a
+//! The warnings are found before the command runs, because it may give the key state. They never change its result, and a
 //! lookup that fails or is forbidden only makes them less exact.
 
 mod targets;
@@ -17,13 +17,34 @@ use crate::connect;
 use crate::exit::Code;
 use crate::global::Global;
 use crate::key_spelling::{is_bare, is_limits_key, lasting_key, problem, quoted};
+use crate::output::note;
 use crate::views::keys::spelling_hint;
 
 /// The default policy of the adapters. The names of their other policies start with it.
 const ADAPTER_POLICY: &str = "counters";
 
+/// Replaces the key of `command` by its hashed form, if callers are counted under that. A command that is a caller itself keeps
+/// its key.
+pub(super) fn hash_secrets(global: &Global, command: &mut Command) {
+    let (is_peek, is_erasure) = (matches!(command, Command::Peek(_)), matches!(command, Command::Erase(_)));
+    let Some((policy, key, purpose)) = targets::first(command) else { return };
+    let is_meant: fn(&KeyReport) -> bool = match purpose {
+        Purpose::Charge if !is_peek => return,
+        Purpose::Lift => |report| report.key_override.is_some() || report.blocked_until.is_some(),
+        _ if is_erasure => connect::is_known,
+        _ => |_| false,
+    };
+    let _ = block_on(async {
+        if let Some(hashed) = Box::pin(connect::hashed_key(global, policy.map(String::as_str), key, is_meant)).await {
+            note(&format!("quorate: the command applies to {}, the hashed form of this key", quoted(&hashed)));
+            *key = hashed;
+        }
+        Ok(Code::Ok)
+    });
+}
+
 /// Returns the warnings about the keys of `command`, without a prefix.
-pub(super) fn find(global: &Global, command: &Command) -> Vec<String> {
+pub(super) fn find(global: &Global, command: &mut Command) -> Vec<String> {
     let mut targets = targets::of(command);
     targets.retain(|it| !matches!(it.purpose, Purpose::Charge | Purpose::Refer) || problem(&it.key).is_some());
     targets.truncate(LIMITS_PER_CHECK);

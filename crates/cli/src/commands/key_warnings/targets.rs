@@ -29,24 +29,23 @@ pub(super) struct Target {
     pub(super) purpose: Purpose,
 }
 
-pub(super) fn of(command: &Command) -> Vec<Target> {
-    let target =
-        |policy: Option<&String>, key: &String, purpose| Target { policy: policy.cloned(), key: key.clone(), purpose };
-    let (policy, key, purpose) = match command {
-        Command::Check(args) => (Some(&args.policy), &args.key, Purpose::Charge),
-        Command::Reserve(args) => (Some(&args.policy), &args.key, Purpose::Charge),
-        Command::Permit(args) => (Some(&args.policy), &args.key, Purpose::Charge),
-        Command::Peek(args) => (Some(&args.policy), &args.key, Purpose::Charge),
-        Command::Reset(args) => (Some(&args.policy), &args.key, Purpose::Refer),
-        Command::Explain(args) => (args.policy.as_ref(), &args.key, Purpose::Refer),
-        Command::FalsePositive(args) => (Some(&args.policy), &args.key, Purpose::Refer),
-        Command::Erase(args) => (None, &args.key, Purpose::Refer),
-        Command::Adjust(args) => (Some(&args.policy), &args.key, Purpose::Adjust),
-        Command::Block(args) => (Some(&args.policy), &args.key, Purpose::Deny),
-        Command::Unblock(args) => (Some(&args.policy), &args.key, Purpose::Lift),
+/// Returns the first key that `command` names, with its policy.
+pub(super) fn first(command: &mut Command) -> Option<(Option<&String>, &mut String, Purpose)> {
+    Some(match command {
+        Command::Check(args) => (Some(&args.policy), &mut args.key, Purpose::Charge),
+        Command::Reserve(args) => (Some(&args.policy), &mut args.key, Purpose::Charge),
+        Command::Permit(args) => (Some(&args.policy), &mut args.key, Purpose::Charge),
+        Command::Peek(args) => (Some(&args.policy), &mut args.key, Purpose::Charge),
+        Command::Reset(args) => (Some(&args.policy), &mut args.key, Purpose::Refer),
+        Command::Explain(args) => (args.policy.as_ref(), &mut args.key, Purpose::Refer),
+        Command::FalsePositive(args) => (Some(&args.policy), &mut args.key, Purpose::Refer),
+        Command::Erase(args) => (None, &mut args.key, Purpose::Refer),
+        Command::Adjust(args) => (Some(&args.policy), &mut args.key, Purpose::Adjust),
+        Command::Block(args) => (Some(&args.policy), &mut args.key, Purpose::Deny),
+        Command::Unblock(args) => (Some(&args.policy), &mut args.key, Purpose::Lift),
         Command::Override(OverrideCommand::Rm { policy, key }) => (Some(policy), key, Purpose::Lift),
         Command::Override(OverrideCommand::Set(args)) => {
-            (Some(&args.policy), &args.key, if args.limit == Some(0) { Purpose::Deny } else { Purpose::Override })
+            (Some(&args.policy), &mut args.key, if args.limit == Some(0) { Purpose::Deny } else { Purpose::Override })
         }
         Command::Usage(UsageCommand::Get { policy, key, .. })
         | Command::Credits(
@@ -54,15 +53,21 @@ pub(super) fn of(command: &Command) -> Vec<Target> {
             | CreditsCommand::Void { policy, key, .. }
             | CreditsCommand::Get { policy, key },
         ) => (Some(policy), key, Purpose::Refer),
-        Command::Plan(PlanCommand::Sync(args)) => (None, &args.key, Purpose::Refer),
+        Command::Plan(PlanCommand::Sync(args)) => (None, &mut args.key, Purpose::Refer),
         Command::Plan(
             PlanCommand::Assign { key, .. }
             | PlanCommand::Unassign { key, .. }
             | PlanCommand::Unschedule { key, .. }
             | PlanCommand::Revision { key },
         ) => (None, key, Purpose::Refer),
-        _ => return Vec::new(),
-    };
+        _ => return None,
+    })
+}
+
+pub(super) fn of(command: &mut Command) -> Vec<Target> {
+    let target =
+        |policy: Option<&String>, key: &String, purpose| Target { policy: policy.cloned(), key: key.clone(), purpose };
+    let Some((policy, key, purpose)) = first(command) else { return Vec::new() };
     let mut targets = vec![target(policy, key, purpose)];
     match command {
         Command::Check(args) | Command::Peek(args) => {
