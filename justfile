@@ -64,6 +64,12 @@ test-xds *args: programs
     target/xds/bin/pip install --quiet --force-reinstall --no-deps opentelemetry-proto  # xds-protos has an old copy
     PATH=$PATH:$PWD/target/xds/bin target/xds/bin/python -B tests/proxies/discovery.py target/debug {{args}}
 
+# Compares the gateway's answers with those of a rate limit service that you run at HOST:PORT; see docs/testing.md.
+test-differential peer *args: programs
+    python3 -m venv target/xds
+    target/xds/bin/pip install --quiet grpcio xds-protos
+    target/xds/bin/python -B tests/proxies/differential.py target/debug {{peer}} {{args}}
+
 # Tests the HTTP API against its OpenAPI document, and two generators of clients.
 test-openapi *args: programs
     tests/openapi/run.sh {{args}}

@@ -1,0 +1,108 @@
+"""The ways in which the gateway may answer differently from envoyproxy/ratelimit. docs/gateway/migrating.md lists each."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+UNCOUNTED = "a denied request is not counted"
+NEGATIVE = "the peer counts negative hits as positive"
+
+
+@dataclass(frozen=True)
+class Descriptor:
+    entries: tuple[tuple[str, str], ...]
+    # The same for all descriptors that share a counter if they have the same unit.
+    counter: str
+    own_cost: int | None = None
+    is_negative: bool = False
+    # The requests per unit, and the unit.
+    own_limit: tuple[int, str] | None = None
+
+
+@dataclass(frozen=True)
+class Call:
+    descriptors: tuple[Descriptor, ...]
+    cost: int = 0
+
+
+@dataclass(frozen=True)
+class Status:
+    is_over: bool
+    # The requests per unit, the unit and the rule's name.
+    limit: tuple[int, int, str] | None
+    remaining: int
+
+
+@dataclass(frozen=True)
+class Answer:
+    is_denied: bool
+    statuses: tuple[Status, ...]
+    # Those other than the time to the reset.
+    headers: tuple[tuple[str, str], ...] = ()
+
+
+class Unlisted(Exception):
+    """A difference that is a fault."""
+
+
+class History:
+    """The calls for one set of keys, as far as they explain a difference."""
+
+    def __init__(self, are_reports: bool, peer_has_negative_hits: bool) -> None:
+        self.are_reports, self.peer_has_negative_hits = are_reports, peer_has_negative_hits
+        # What the gateway must have counted.
+        self.counted: defaultdict[object, int] = defaultdict(int)
+        self.causes: dict[object, str] = {}
+        # The counters and limits that have dropped a cost, and must therefore deny a cost of 0 until an own cost fits.
+        self.dropped: set[tuple[object, int]] = set()
+
+    def explain(self, call: Call, ours: Answer, theirs: Answer) -> set[str]:
+        """Takes the next call, and returns the listed causes of the differences between its answers, if there are any."""
+        causes = set()
+        for descriptor, our, their in zip(call.descriptors, ours.statuses, theirs.statuses, strict=True):
+            if our.limit is None or our.limit != their.limit:
+                if our != their:
+                    raise Unlisted(f"another rule has matched {descriptor}")
+                continue
+            counter, size = (descriptor.counter, our.limit[1]), our.limit[0]
+            self.record(counter, descriptor, call, ours.is_denied)
+            if our != their:
+                causes.add(self.cause(counter, size, descriptor, our, their))
+            if our.is_over and ours.is_denied and descriptor.own_cost is None:
+                self.dropped.add((counter, size))
+            elif descriptor.own_cost and not our.is_over:
+                self.dropped.discard((counter, size))
+        if not causes and ours != theirs:
+            raise Unlisted("the statuses agree, but the rest does not")
+        if ours.is_denied != theirs.is_denied and self.codes(ours.statuses) == self.codes(theirs.statuses):
+            raise Unlisted("the codes of the statuses agree, but the overall code does not")
+        return causes
+
+    @staticmethod
+    def codes(statuses: Sequence[Status]) -> list[bool]:
+        return [status.is_over for status in statuses]
+
+    def record(self, counter: object, descriptor: Descriptor, call: Call, is_denied: bool) -> None:
+        cost = max(call.cost, 1) if descriptor.own_cost is None else descriptor.own_cost
+        if descriptor.is_negative:
+            self.counted[counter] = max(self.counted[counter] - cost, 0)
+            self.dropped = {one for one in self.dropped if one[0] != counter}
+            if not self.peer_has_negative_hits:
+                self.causes[counter] = NEGATIVE
+        elif is_denied and descriptor.own_cost is None and not self.are_reports:
+            self.causes.setdefault(counter, UNCOUNTED)
+        else:
+            self.counted[counter] += cost
+
+    def cause(self, counter: object, size: int, descriptor: Descriptor, our: Status, their: Status) -> str:
+        """Under either cause the gateway has counted less, but never less than it must."""
+        if counter not in self.causes:
+            raise Unlisted(f"both have counted the same for {descriptor}")
+        left = size - self.counted[counter]
+        if our.is_over or not their.remaining <= our.remaining <= max(left, 0):
+            raise Unlisted(f"the gateway must have from {their.remaining} to {left} left for {descriptor}")
+        if their.is_over and left < 0 and not descriptor.is_negative and descriptor.own_cost is not None:
+            raise Unlisted(f"the counter of {descriptor} is past its limit")
+        if descriptor.own_cost == 0 and not descriptor.is_negative and (counter, size) in self.dropped:
+            raise Unlisted(f"a dropped cost has not denied {descriptor}")
+        return self.causes[counter]
