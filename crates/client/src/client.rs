@@ -129,10 +129,11 @@ impl Client {
         self.dispatcher.may_allow(spec, FallbackOptions::default())
     }
 
-    /// Returns whether `policy` has `credits` in this client's policy set. Not part of the stable API.
+    /// Returns whether `policy` has `credits` in this client's policy set, or may have because it is not there yet. Not part of
+    /// the stable API.
     #[doc(hidden)]
     pub fn has_credits(&self, policy: &str) -> bool {
-        self.dispatcher.with_policy(policy, |policy| policy.credits) == Some(true)
+        self.dispatcher.with_policy(policy, |policy| policy.credits) != Some(false)
     }
 
     /// Forgets the cached denials and the lockout of a key that has got credits or been unblocked. Not part of the

@@ -84,16 +84,7 @@ pub(super) async fn in_steps(
     } else {
         let unfit = requested.hits.iter_mut().filter(|hit| is_counted_if_admitted(hit));
         join_all(unfit.map(|hit| count_past_limit(client, hit))).await;
-        // A client that has just started did not know of a policy's credits, which shadow mode must not spend.
-        let hits = &requested.hits;
-        let stays = |grant: &mut Grant| {
-            let at = grant.group[0];
-            let is_shadow = |hit: &Hit| hit.terms.is_shadow;
-            let mut sharing = hits.iter().filter(|hit| hit.same_as == Some(at));
-            !(hits[at].outcome.is_some_and(|it| it.credits.is_some()) && is_shadow(&hits[at]) && sharing.all(is_shadow))
-        };
-        requested.reserved.extend(steps.grants.extract_if(.., stays).filter_map(|grant| grant.reserved));
-        steps.refund(&mut requested.hits).await;
+        requested.reserved.extend(steps.grants.drain(..).filter_map(|grant| grant.reserved));
     }
     // A denial stands, whatever the failed hits would have said.
     steps.failure.filter(|_| !is_denied).map_or(Ok(()), Err)
@@ -235,11 +226,9 @@ impl<'a> Steps<'a> {
 
 /// Adds the cost of `hit` to its counter if the cluster found that it does not fit.
 async fn count_past_limit(client: &Client, hit: &mut Hit) {
-    // The client may not have known of the policy's credits when the request arrived.
-    if hit.outcome.is_some_and(|outcome| outcome.credits.is_some()) && (!hit.is_past_use() || hit.terms.is_shadow) {
-        return;
-    }
-    let Some(outcome) = hit.outcome.as_mut().filter(|outcome| outcome.is_over && !outcome.is_fallback) else { return };
+    // A policy in shadow mode has charged it even so.
+    let is_uncounted = |outcome: &&mut Outcome| outcome.is_over && !outcome.is_charged && !outcome.is_fallback;
+    let Some(outcome) = hit.outcome.as_mut().filter(is_uncounted) else { return };
     match client.adjust(hit.limit.policy(), &*hit.key, hit.cost.cast_signed()).await {
         // The debt may have lengthened the wait.
         Ok(after) => outcome.retry_after = outcome.retry_after.map(|wait| wait.max(after.reset_after)),
@@ -290,10 +279,14 @@ fn is_peek(hit: &Hit) -> bool {
     matches!(hit.action, Action::Ask | Action::GiveBack)
 }
 
-/// Returns the caller-supplied limit for `hit`. A peek asks whether one more unit fits a limit that is one higher,
-/// which tells a counter past its limit from one exactly at it.
+/// Returns the caller-supplied limit for `hit`. Under a unit, a peek asks whether one more unit fits a limit that is one
+/// higher, which tells a counter past its limit from one exactly at it.
 fn asked_size(hit: &Hit) -> Option<u64> {
-    hit.limit.size().map(|size| u64::from(size) + u64::from(is_peek(hit)))
+    hit.limit.size().map(|size| u64::from(size) + u64::from(asks_past_limit(hit)))
+}
+
+fn asks_past_limit(hit: &Hit) -> bool {
+    is_peek(hit) && !hit.names_policy()
 }
 
 fn to_limit(hit: &Hit) -> quorate_client::Limit<'_> {
@@ -324,7 +317,7 @@ fn record(hit: &mut Hit, result: Result<&Decision, &Error>, names_policy: bool) 
     };
     let Some(decided) = decision.limits.iter().find(|one| (&*one.policy, &*one.key) == hit.counter()) else { return };
     // An override or a local share replaces the caller-supplied limit.
-    let extra = u64::from(is_peek(hit) && asked_size(hit) == Some(decided.limit));
+    let extra = u64::from(asks_past_limit(hit) && asked_size(hit) == Some(decided.limit));
     hit.outcome = Some(Outcome {
         is_over: !decided.allowed && hit.action != Action::GiveBack,
         is_shadow: decided.shadow,

@@ -44,6 +44,7 @@ pub(super) struct Terms {
     pub(super) past_use: Option<bool>,
     pub(super) reserves: bool,
     pub(super) names_policy: bool,
+    /// It is also set while the gateway does not know the policy yet, so that no credits are spent by mistake.
     pub(super) has_credits: bool,
     /// Whether the rule or the whole gateway is in shadow mode.
     pub(super) is_shadow: bool,

@@ -3,6 +3,8 @@
 //! Such a rule *drops* a cost that may be a price and does not fit, so the key never runs out. The gateway therefore
 //! remembers the key, and denies its costs of 0 until its window ends, it gets more units, or a descriptor's own cost fits. No
 //! charge depends on this table, and other gateways do not see it.
+//!
+//! In an outage, a local share cannot count past its limit, so it drops even a declared report. That is remembered likewise.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -93,11 +95,17 @@ pub(super) struct DroppedCosts {
 impl DroppedCosts {
     /// Follows the outcome of `hit`, and makes it a denial if the hit only asks for a key whose cost was dropped.
     pub(super) fn review(&self, client: &Client, hit: &mut Hit) {
-        let Some(outcome) = hit.outcome.filter(|_| hit.terms.is_undeclared()) else { return };
+        let Some(outcome) = hit.outcome else { return };
+        if !(hit.terms.is_undeclared() || outcome.is_fallback && hit.is_past_use()) {
+            return;
+        }
         match hit.action {
             // Under a named policy, a cost of 0 is denied whenever one of 1 is.
             Action::Charge if outcome.is_over && hit.names_policy() && hit.cost == 1 => {}
             Action::Charge if outcome.is_over && !hit.is_shadow() => self.remember(client, hit, outcome),
+            Action::Report if outcome.is_over && outcome.is_fallback && !hit.is_shadow() => {
+                self.remember(client, hit, outcome);
+            }
             Action::Charge | Action::Report if !outcome.is_over && hit.source == Source::Own => {
                 self.keys().remove(&self.name(hit));
             }
@@ -110,9 +118,9 @@ impl DroppedCosts {
         self.keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A cost that one limit or floor has dropped says nothing about another on the same counter.
+    /// A cost that one limit, floor or local share has dropped says nothing about another on the same counter.
     fn name(&self, hit: &Hit) -> u64 {
-        self.hasher.hash_one((hit.counter(), hit.limit.size(), hit.floor))
+        self.hasher.hash_one((hit.counter(), hit.limit.size(), hit.floor, hit.outcome.map(|it| it.is_fallback)))
     }
 
     fn remember(&self, client: &Client, hit: &Hit, outcome: Outcome) {
@@ -141,7 +149,7 @@ impl DroppedCosts {
         };
         drop(keys);
         hit.outcome = Some(Outcome { is_over: true, retry_after: Some(rest), ..outcome });
-        if self.log.admits() {
+        if hit.terms.is_undeclared() && self.log.admits() {
             let policy = hit.limit.policy();
             tracing::warn!(
                 policy,

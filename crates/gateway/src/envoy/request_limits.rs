@@ -37,7 +37,7 @@ pub(super) struct Hit {
     pub(super) key: String,
     /// Whether the key is a plain value, under `key_from`.
     is_plain: bool,
-    /// The index of an earlier hit that charges the request to the same plain key. This one only shares its outcome.
+    /// The index of another hit that charges the request to the same plain key. This one only shares its outcome.
     pub(super) same_as: Option<usize>,
     pub(super) cost: u64,
     pub(super) source: Source,
@@ -151,17 +151,19 @@ impl RequestLimits {
     }
 
     /// Sets [`Hit::same_as`], so that a request which meets several rules is billed once, with their largest floor and
-    /// estimate. It is a report if any of them says so.
+    /// estimate. It is a report if any of them says so. A shadow rule changes nothing for an enforced one.
     fn link_plain_keys(&mut self) {
         if self.hits.iter().filter(|hit| hit.is_plain).count() < 2 {
             return;
         }
         let is_charged = |hit: &Hit| matches!(hit.action, Action::Charge | Action::Report);
-        let mut firsts = HashMap::new();
-        let mut links = Vec::new();
-        for (at, hit) in self.hits.iter().enumerate().filter(|(_, hit)| is_charged(hit) && hit.is_paid_once()) {
+        let mut linked =
+            Vec::from_iter(self.hits.iter().enumerate().filter(|(_, it)| is_charged(it) && it.is_paid_once()));
+        linked.sort_by_key(|(_, hit)| hit.is_shadow());
+        let (mut firsts, mut links) = (HashMap::new(), Vec::new());
+        for (at, hit) in linked {
             let first = *firsts.entry(hit.counter()).or_insert(at);
-            links.extend((first < at).then_some((at, first)));
+            links.extend((first != at).then_some((at, first)));
         }
         // A shadow rule does not meter what another rule counts.
         let mut counted: HashSet<_> = self.hits.iter().filter(|hit| is_charged(hit)).map(Hit::counter).collect();
@@ -171,14 +173,17 @@ impl RequestLimits {
             hit.action = Action::Predict;
         }
         for (at, first) in links {
-            let Hit { floor, reserve, cost, action, terms, .. } = self.hits[at];
             self.hits[at].same_as = Some(first);
+            if self.hits[at].is_shadow() != self.hits[first].is_shadow() {
+                continue;
+            }
+            let Hit { floor, reserve, cost, action, terms, .. } = self.hits[at];
             let first = &mut self.hits[first];
             (first.floor, first.reserve, first.cost) =
                 (first.floor.max(floor), first.reserve.max(reserve), first.cost.max(cost));
             if first.reserve.is_some() {
                 first.action = Action::Charge;
-            } else if action == Action::Report && !terms.is_shadow {
+            } else if action == Action::Report {
                 (first.action, first.terms.past_use) = (action, terms.past_use);
             }
         }

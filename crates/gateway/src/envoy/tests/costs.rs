@@ -7,6 +7,9 @@ use super::*;
 const POLICIES: &str = r#"policy = [
   { name = "window", algorithm = "fixed_window", limit = 10, window = "1m" },
   { name = "capped", algorithm = "fixed_window", limit = 10, window = "1m", max_cost = 5 },
+  { name = "supplied", algorithm = "fixed_window", limit = 99, window = "1m", caller_limit = true },
+  { name = "local", algorithm = "fixed_window", limit = 10, window = "1m", on_unavailable = "local", share = 1 },
+  { name = "watched", algorithm = "fixed_window", limit = 10, window = "1m", mode = "shadow", record_usage = true },
   { name = "refills", algorithm = "token_bucket", capacity = 10, refill = "1/s" },
   { name = "wallet", algorithm = "fixed_window", limit = 10, calendar = "month", record_usage = true, credits = true },
 ]"#;
@@ -136,7 +139,9 @@ async fn bucket_denies_costs_of_zero_until_the_dropped_cost_would_fit() {
 
 #[tokio::test]
 async fn failures_at_the_default_cost_stop_a_caller() {
-    for (rate_limit, admitted) in [(UNIT, 11), ("policy: window", 10)] {
+    for (rate_limit, admitted) in
+        [(UNIT, 11), ("policy: window", 10), ("policy: supplied, requests_per_unit: 10, past_use: true", 10)]
+    {
         let (service, mut count) = (service(rate_limit, None).await, 0);
         for _ in 0..20 {
             count += u32::from(service.ask("k=a,+0").await.starts_with("OK"));
@@ -157,4 +162,34 @@ async fn remembered_keys_are_bounded() {
         service.rls.0.dropped.review(&client, &mut hit);
     }
     assert_eq!(service.rls.0.dropped.len(), caps::DROPPED_COSTS / 2 + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reports_stop_a_caller_under_a_local_share_until_the_outage_ends() {
+    let service = service("policy: local, past_use: true", None).await;
+    service.cluster.set_unavailable(true);
+    service.expect(&[("x7 k=a", "OK 3"), ("x7 k=a", "OVER_LIMIT over"), ("k=a,+0", "OVER_LIMIT over")]).await;
+    service.cluster.set_unavailable(false);
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    service.expect(&[("k=a,+0", "OK 10")]).await;
+}
+
+#[tokio::test]
+async fn policy_in_shadow_mode_records_each_report_once() {
+    let service = service("policy: watched, key_from: k, past_use: true", None).await;
+    service.expect(&[("x7 k=a", "OK 3"), ("x7 k=a", "OK 0"), ("k=a,+7", "OK 0")]).await;
+    assert_eq!(service.cluster.recorded_usage("watched", "a").unwrap()[0].used, 21);
+}
+
+#[tokio::test]
+async fn shadow_rule_changes_nothing_for_an_enforced_rule_on_its_key() {
+    let rules = "  - {key: k, rate_limit: {policy: window, key_from: k}}
+  - {key: s, shadow_mode: true, rate_limit: {policy: window, key_from: s, leave: 50%, past_use: true}}";
+    for both in ["x7 s=a k=a", "x7 k=a s=a"] {
+        let service = Service::new(rules).await;
+        service.apply(POLICIES).await;
+        service.expect(&[(both, "OK 3 3")]).await;
+        assert!(service.ask(both).await.starts_with("OVER_LIMIT"));
+        service.expect(&[("k=a,+0", "OVER_LIMIT over"), ("k=a", "OK 2")]).await;
+    }
 }

@@ -92,3 +92,15 @@ async fn shadow_rule_counts_within_the_allowance() {
     let warnings = service.rls.survey().unwrap().warnings;
     assert!(warnings.len() == 1 && warnings[0].contains("d.yaml:11: policy \"wallet\" has credits"), "{warnings:?}");
 }
+
+#[tokio::test]
+async fn gateway_that_does_not_know_the_policy_yet_spends_no_credits_by_mistake() {
+    for descriptors in ["trial=a,+4", "price=a,+4 one=1,+2"] {
+        let service = Service::new(PAID).await;
+        service.cluster.apply_toml(WALLET).unwrap();
+        service.cluster.change_credits("wallet", CreditChange::add("a", "order", 10)).unwrap();
+        assert!(service.rls.0.client.policy_defs().named("wallet").is_none());
+        service.ask(descriptors).await;
+        assert_eq!(service.cluster.credits("wallet", "a").unwrap().balance, 10, "{descriptors}");
+    }
+}
