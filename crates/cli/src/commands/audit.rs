@@ -30,7 +30,7 @@ pub struct AuditArgs {
     principal: Option<String>,
     /// Show only the actions on this key, such as its blocks, resets, overrides and plans
     #[arg(long, value_name = "KEY", value_parser = NonEmptyStringValueParser::new())]
-    key: Option<String>,
+    pub(super) key: Option<String>,
 }
 
 /// Runs `audit`.

@@ -80,8 +80,8 @@ pub fn run(cli: Cli) -> Outcome {
         Command::Bench(args) => args.targets_url() || global.endpoints.is_some(),
         _ => global.endpoints.is_some(),
     };
-    key_warnings::hash_secrets(&global, &mut command);
-    let warnings = key_warnings::find(&global, &mut command);
+    let mut warnings = key_warnings::hash_secrets(&global, &mut command);
+    warnings.extend(key_warnings::find(&global, &mut command));
     let outcome = dispatch(&global, command);
     if global.cluster.has_stale_read() {
         output::note(

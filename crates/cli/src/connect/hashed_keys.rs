@@ -1,49 +1,82 @@
 //! Finds the key under which a gateway or middleware counts a secret, from its plain text.
 //!
-//! Only the gateway's rules say which values are hashed. So a hashed form is chosen only on evidence: it has state, or all active
-//! keys of its kind have such a form.
+//! Only the gateway's rules say which values are hashed. So a hashed form is chosen only if the cluster has state for it, which
+//! nothing but that hashing can have caused. Any weaker evidence gives a warning.
 
 use std::borrow::Cow;
 
 use futures::future::join_all;
 use percent_encoding::percent_decode_str;
+use quorate_client::ErrorKind;
 use quorate_client::admin::KeyReport;
 use quorate_client::identity::envoy::{SHORT_KEY_BYTES, hashed, shortened};
 
-use super::keys::{active_keys, key_reports};
+use super::clients::admin;
+use super::keys::{HINT_TIMEOUT, active_keys};
 use crate::global::Global;
+use crate::key_spelling::quoted;
 
 /// The most entries of a descriptor for which each combination of hashes is tried. Beyond that, each entry is tried alone.
 const COMBINED_ENTRIES: usize = 3;
 /// The most entries of a descriptor that are tried.
 const ENTRIES: usize = 16;
+/// A shorter key is taken for a name, and not for a secret.
+const SECRET_BYTES_MIN: usize = 8;
 
-/// Returns the form of `key` with hashes in place of its secrets, if that is the one in use. `key` itself stays if one of its
-/// reports `is_meant`.
+/// The result of a search for a key's hashed form.
+#[derive(Default)]
+pub(crate) struct Found {
+    /// The form that the command should use in place of the key.
+    pub(crate) hashed: Option<String>,
+    pub(crate) warning: Option<String>,
+}
+
+/// Looks for the form of `key` with hashes in place of its secrets. `key` itself may have state from before its rule hashed it,
+/// and stays only if one of its reports `is_meant`.
 pub(crate) async fn hashed_key(
     global: &Global,
     policy: Option<&str>,
     key: &str,
     is_meant: fn(&KeyReport) -> bool,
-) -> Option<String> {
-    let has = async |key: &str, test: fn(&KeyReport) -> bool| {
-        let reports = key_reports(global, policy, &shortened(key.to_owned(), SHORT_KEY_BYTES)).await;
-        reports.map(|reports| reports.iter().any(test))
+) -> Found {
+    let Ok(admin) = admin(global).map(|admin| admin.deadline(global.timeout.min(HINT_TIMEOUT))) else {
+        return Found::default();
     };
-    let forms = forms(key);
-    // The plain form of a descriptor may still have the state from before its rule hashed it.
-    let is_meant = if is_descriptor(key) { is_meant } else { is_known };
-    let (stays, known) = tokio::join!(has(key, is_meant), join_all(forms.iter().map(|form| has(form, is_known))));
-    if stays? {
-        return None;
-    }
-    match known.iter().position(|is_known| *is_known == Some(true)) {
-        Some(at) => forms.into_iter().nth(at),
-        None if is_descriptor(key) && !has(key, is_known).await? => {
-            like_others(key, &active_keys(global, policy).await)
+    let reports = async |key: &str| {
+        let key = if is_descriptor(key) { shortened(key.to_owned(), SHORT_KEY_BYTES) } else { key.to_owned() };
+        admin.explain(&key, policy).await.map(|explanation| explanation.policies)
+    };
+    let mut forms = forms(key);
+    let (plain, others) = tokio::join!(reports(key), join_all(forms.iter().map(|form| reports(form))));
+    let plain = plain.unwrap_or_default();
+    let warn = |warning| Found { hashed: None, warning: Some(warning) };
+    if let Some(at) = others.iter().position(|reports| reports.iter().flatten().any(is_known)) {
+        let form = forms.swap_remove(at);
+        if plain.iter().any(is_meant) {
+            return warn(format!("the command applies to the plain key, and not to its hashed form {}", quoted(&form)));
         }
-        None => None,
+        let warning =
+            plain.iter().any(is_known).then(|| "the plain key has state too, which stays as it is".to_owned());
+        return Found { hashed: Some(form), warning };
     }
+    if let Some(error) = others.into_iter().find_map(Result::err) {
+        // A token that may not look would otherwise get this warning for every ordinary key.
+        if error.kind().is_unavailable() || error.kind() == ErrorKind::Forbidden && is_descriptor(key) {
+            return warn(format!(
+                "cannot look for a hashed form of the key, so the command applies to its plain text: {error}"
+            ));
+        }
+        return Found::default();
+    }
+    if !is_descriptor(key) && plain.iter().any(|report| report.used.is_some_and(|used| used > 0)) {
+        return Found::default();
+    }
+    like_others(key, &active_keys(global, policy).await).map_or_else(Found::default, |form| {
+        warn(format!(
+            "the command applies to the plain key, but active keys like it look hashed; if they are, use {}",
+            quoted(&form)
+        ))
+    })
 }
 
 /// Returns whether the cluster holds anything for the key.
@@ -77,21 +110,29 @@ fn forms(key: &str) -> Vec<String> {
     let entries: Vec<usize> = entries.map(|(at, _)| at).take(ENTRIES).collect();
     let sets = (1..1_u32 << entries.len()).filter(|set| entries.len() <= COMBINED_ENTRIES || set.is_power_of_two());
     let has = |set: u32, at| entries.iter().position(|entry| *entry == at).is_some_and(|nth| set >> nth & 1 == 1);
-    sets.map(|set| with_hashes(key, |at| has(set, at))).chain([hashed(key)]).collect()
+    // A secret that was pasted as it is can have a percent sign too.
+    let spellings = [key.to_owned(), key.replace('%', "%25")];
+    let spellings = &spellings[..if key.contains('%') { 2 } else { 1 }];
+    let forms = sets.flat_map(|set| spellings.iter().map(move |key| with_hashes(key, |at| has(set, at))));
+    forms.chain([hashed(key)]).collect()
 }
 
-/// Returns the descriptor `key` with those values hashed that are hashes in all `active` keys with the same entries.
+/// Returns `key` with those values hashed that are hashes in any of the `active` keys with the same entries.
 fn like_others(key: &str, active: &[String]) -> Option<String> {
     fn names(key: &str) -> impl Iterator<Item = &str> {
         key.split('|').map(|part| part.split_once('=').map_or(part, |(name, _)| name))
     }
-    let has_hash = |key: &str, at| {
-        let value = key.split('|').nth(at).and_then(|part| part.split_once('=')).map_or("", |(_, value)| value);
-        value.len() == hashed("").len() && value.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
-    };
+    let is_hash = |text: &str| text.len() == 32 && text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+    if !is_descriptor(key) {
+        // Beside hashed API keys, a policy often counts the addresses of callers without one.
+        let is_other = key.len() >= SECRET_BYTES_MIN && !is_hash(key) && !key.contains(['.', ':']);
+        return (is_other && active.iter().any(|other| is_hash(other))).then(|| hashed(key));
+    }
+    let has_hash =
+        |key: &str, at| key.split('|').nth(at).and_then(|it| it.split_once('=')).is_some_and(|it| is_hash(it.1));
     let others: Vec<&String> = active.iter().filter(|other| names(other).eq(names(key))).collect();
-    let form = with_hashes(key, |at| !has_hash(key, at) && others.iter().all(|other| has_hash(other, at)));
-    (!others.is_empty() && form != key).then_some(form)
+    let form = with_hashes(key, |at| !has_hash(key, at) && others.iter().any(|other| has_hash(other, at)));
+    (form != key).then_some(form)
 }
 
 #[cfg(test)]
@@ -103,17 +144,22 @@ mod tests {
     #[test]
     fn each_combination_of_a_few_values_is_tried() {
         assert_eq!(forms("abc"), [ABC]);
-        let expected = [format!("p|d|a={ABC}|b=%61bc"), format!("p|d|a=abc|b={ABC}"), format!("p|d|a={ABC}|b={ABC}")];
-        assert_eq!(forms("p|d|a=abc|b=%61bc")[..3], expected);
+        let expected = [format!("p|d|a={ABC}|b=abc"), format!("p|d|a=abc|b={ABC}"), format!("p|d|a={ABC}|b={ABC}")];
+        assert_eq!(forms("p|d|a=abc|b=abc")[..3], expected);
+        assert_eq!(forms("d|a=%61bc")[..2], [format!("d|a={ABC}"), format!("d|a={}", hashed("%61bc"))]);
         assert_eq!(forms(&"|a=b".repeat(200)).len(), ENTRIES + 1);
     }
 
     #[test]
-    fn unused_descriptor_is_hashed_only_like_all_others_of_its_kind() {
+    fn active_keys_of_the_same_kind_suggest_a_form() {
         let (other, plain) = (format!("d|route=a|key={}", "0".repeat(32)), "d|route=a|key=x".to_owned());
         let find = |key, active: &[&String]| like_others(key, &Vec::from_iter(active.iter().copied().cloned()));
-        assert_eq!(find("d|route=b|key=abc", &[&other]), Some(format!("d|route=b|key={ABC}")));
-        assert_eq!(find("d|route=b|key=abc", &[&other, &plain]), None);
+        assert_eq!(find("d|route=b|key=abc", &[&other, &plain]), Some(format!("d|route=b|key={ABC}")));
+        assert_eq!(find("d|route=b|key=abc", &[&plain]), None);
+        assert_eq!(
+            ["live-secret", "192.0.2.1"].map(|key| find(key, &[&ABC.into()])),
+            [Some(hashed("live-secret")), None]
+        );
         assert_eq!(find("d|key=abc", &[&other]), None);
         assert_eq!(like_others(&format!("d|route=b|key={ABC}"), &[other]), None);
     }

@@ -20,7 +20,7 @@ use crate::views::check::CheckView;
 use crate::views::keys::AdjustView;
 
 /// The longest time spent on a call whose answer is only a hint.
-const HINT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most similar keys that are suggested.
 const SIMILAR_KEYS: usize = 3;
 /// The most keys that the cluster names at once.

@@ -367,6 +367,9 @@ impl Engine {
         let now = Instant::now();
         let mut dirty = std::mem::take(&mut self.dirty);
         let is_due = self.next_timer.is_some_and(|next| next <= now);
+        if let Some(pause) = self.next_timer.map(|next| now - next).filter(|late| *late >= caps::STALL_TIMEOUT) {
+            self.senders.values_mut().for_each(|sender| sender.discount_pause(pause, now));
+        }
         if std::mem::take(&mut self.all_dirty) || is_due || self.closing.is_some() {
             self.flush_all(now);
         } else {

@@ -365,3 +365,18 @@ async fn layer_warns_if_an_outage_outlasts_the_refund_of_a_failed_request() {
     sleep(Duration::from_secs(60)).await;
     assert_eq!(log.take("may stay charged").len(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn own_pause_with_a_check_in_flight_is_no_outage() {
+    let (log, _guard) = Log::capture();
+    let cluster = FakeCluster::from_toml(POLICIES).unwrap();
+    let client = cluster.connect_with(Client::builder().deadline(Duration::from_secs(1))).await.unwrap();
+    assert!(client.check("one", "first").await.unwrap().allowed);
+    cluster.set_slow(Duration::from_millis(5_100));
+    let pause = async {
+        sleep(Duration::from_millis(10)).await;
+        tokio::time::advance(Duration::from_secs(5)).await;
+    };
+    assert!(tokio::join!(client.check("one", "in flight"), pause).0.is_err());
+    assert_eq!(log.take("circuit breaker opened"), [""; 0]);
+}

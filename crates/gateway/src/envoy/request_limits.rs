@@ -123,11 +123,12 @@ impl RequestLimits {
             reserved: Vec::new(),
             has_free_quota: false,
         };
-        let Some(domain) = config.ok_or(CallError::NoConfig)?.domain(&request.domain) else {
+        let config = config.ok_or(CallError::NoConfig)?;
+        let Some(domain) = config.domain(&request.domain) else {
             stats.domain_not_found.add(count as u64);
             return Ok(requested);
         };
-        let planner = Planner { request, settings, stats, has_credits };
+        let planner = Planner { request, config, settings, stats, has_credits };
         let (mut replaced, mut unlimited) = (HashSet::new(), 0);
         for (position, descriptor) in request.descriptors.iter().enumerate() {
             if let Some(settlement) = Settlement::of(descriptor, position)? {
@@ -226,6 +227,7 @@ enum Resolved {
 
 struct Planner<'a, F> {
     request: &'a RateLimitRequest,
+    config: &'a Config,
     settings: &'a Settings,
     stats: &'a Stats,
     has_credits: F,
@@ -241,7 +243,7 @@ impl<F: Fn(&str) -> bool> Planner<'_, F> {
         replaced: &mut HashSet<&'a str>,
     ) -> Result<Resolved, CallError> {
         let name = &*self.request.domain;
-        let found = domain.find(&descriptor.entries, self.settings);
+        let found = domain.find(&descriptor.entries, |key| self.settings.hashes(key) || self.config.hashes(name, key));
         let (limit, key, is_plain, rule, stats) = if let Some(own) = &descriptor.limit {
             let stats = self.stats.of_values(stats::metric_name(name, found.entries()));
             let stats = stats.unwrap_or_else(|| self.stats.of_rule(&stats::metric_name(name, [("override", "")])));

@@ -122,6 +122,9 @@ async fn tool_finds_a_hashed_key_from_its_plain_text() {
         assert_eq!((output.code, output.stderr.contains("the hashed form")), (0, typed != found), "{output:?}");
     }
     assert!(!tool("override ls").stdout.contains("abc"));
+    assert!(tool("audit --key abc").stdout.contains(hash));
+    let unused = tool("block api d|route=a|key=unused 1h");
+    assert!(unused.stderr.contains("active keys like it look hashed"), "{unused:?}");
 
     let mut secret = tempfile::NamedTempFile::new().unwrap();
     secret.write_all(b"abc\r\n").unwrap();

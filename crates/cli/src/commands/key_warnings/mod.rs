@@ -23,24 +23,41 @@ use crate::views::keys::spelling_hint;
 /// The default policy of the adapters. The names of their other policies start with it.
 const ADAPTER_POLICY: &str = "counters";
 
-/// Replaces the key of `command` by its hashed form, if callers are counted under that. A command that is a caller itself keeps
-/// its key.
-pub(super) fn hash_secrets(global: &Global, command: &mut Command) {
-    let (is_peek, is_erasure) = (matches!(command, Command::Peek(_)), matches!(command, Command::Erase(_)));
-    let Some((policy, key, purpose)) = targets::first(command) else { return };
-    let is_meant: fn(&KeyReport) -> bool = match purpose {
-        Purpose::Charge if !is_peek => return,
-        Purpose::Lift => |report| report.key_override.is_some() || report.blocked_until.is_some(),
-        _ if is_erasure => connect::is_known,
-        _ => |_| false,
-    };
-    let _ = block_on(async {
-        if let Some(hashed) = Box::pin(connect::hashed_key(global, policy.map(String::as_str), key, is_meant)).await {
-            note(&format!("quorate: the command applies to {}, the hashed form of this key", quoted(&hashed)));
-            *key = hashed;
+/// Replaces each key of `command` by its hashed form, if callers are counted under that. A command that is a caller itself keeps
+/// its keys. Returns the warnings.
+pub(super) fn hash_secrets(global: &Global, command: &mut Command) -> Vec<String> {
+    let mut is_meant: fn(&KeyReport) -> bool = |_| false;
+    let mut keys: Vec<(Option<&String>, &mut String)> = Vec::new();
+    match command {
+        Command::Audit(args) => keys.extend(args.key.as_mut().map(|key| (None, key))),
+        Command::Erase(args) => (is_meant, keys) = (connect::is_known, vec![(None, &mut args.key)]),
+        Command::Peek(args) => {
+            keys.push((Some(&args.policy), &mut args.key));
+            keys.extend(args.also.iter_mut().take(LIMITS_PER_CHECK).map(|it| (Some(&it.policy), &mut it.key)));
         }
-        Ok(Code::Ok)
-    });
+        other => match targets::first(other) {
+            None | Some((_, _, Purpose::Charge)) => {}
+            Some((policy, key, purpose)) => {
+                if purpose == Purpose::Lift {
+                    is_meant = |report| report.key_override.is_some() || report.blocked_until.is_some();
+                }
+                keys.push((policy, key));
+            }
+        },
+    }
+    let mut warnings = Vec::new();
+    for (policy, key) in keys {
+        let _ = block_on(async {
+            let found = Box::pin(connect::hashed_key(global, policy.map(String::as_str), key, is_meant)).await;
+            warnings.extend(found.warning);
+            if let Some(hashed) = found.hashed {
+                note(&format!("quorate: the command applies to {}, the hashed form of this key", quoted(&hashed)));
+                *key = hashed;
+            }
+            Ok(Code::Ok)
+        });
+    }
+    warnings
 }
 
 /// Returns the warnings about the keys of `command`, without a prefix.

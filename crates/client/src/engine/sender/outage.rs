@@ -1,5 +1,7 @@
 //! Opens a shard's [circuit breaker](crate::queue::breaker) after timeouts, or for an outage that another shard has found.
 
+use std::time::Duration;
+
 use quorate_core::NodeId;
 use tokio::time::Instant;
 
@@ -58,6 +60,11 @@ impl ShardSender {
         } else {
             self.waiting_since = None;
         }
+    }
+
+    /// Keeps a `pause` of this process from counting as the shard's silence.
+    pub(crate) fn discount_pause(&mut self, pause: Duration, now: Instant) {
+        self.waiting_since = self.waiting_since.map(|since| now.min(since + pause));
     }
 
     /// Returns the outage that has opened the breaker since the last call, if one has.

@@ -15,6 +15,7 @@ use super::budget::{self, Budget};
 use super::fields::{self, Fields, Reader};
 use super::files::Source;
 use super::problem::{ConfigError, Place, quoted};
+use super::scalar::Scalar;
 use super::tree::{Config, Level, Limit, Metric, Node, Reserve, Rule, is_exact};
 use super::{Summary, address, secrets, yaml};
 use crate::envoy::proto::Unit;
@@ -31,10 +32,20 @@ pub(in crate::envoy) fn load(
     settings: &Settings,
     stats: &Stats,
 ) -> Result<(Config, Summary), ConfigError> {
-    let (reader, config, domain_places, plain_secrets, levels) = Default::default();
+    let (reader, config, domain_places, plain_secrets, hashed_keys, levels) = Default::default();
     let budget = Budget::for_files(sources.iter().map(|source| source.bytes.len()).sum());
-    let mut loader =
-        Loader { settings, stats, reader, config, domain_places, plain_secrets, levels, expanded_bytes: 0, budget };
+    let mut loader = Loader {
+        settings,
+        stats,
+        reader,
+        config,
+        domain_places,
+        plain_secrets,
+        hashed_keys,
+        levels,
+        expanded_bytes: 0,
+        budget,
+    };
     sources.iter().for_each(|source| loader.file(source));
     let Loader { reader, config, .. } = loader;
     if !reader.errors.listed.is_empty() {
@@ -55,6 +66,8 @@ struct Loader<'a> {
     domain_places: HashMap<String, Place>,
     /// The keys of the entries that have got a warning for their secrets.
     plain_secrets: HashSet<String>,
+    /// The keys of the entries that the present domain hashes.
+    hashed_keys: HashSet<String>,
     /// The `key` and `share_threshold` of each level down to the descriptor that is being read.
     levels: Vec<(String, bool)>,
     expanded_bytes: usize,
@@ -105,7 +118,9 @@ impl Loader<'_> {
                 Level::default()
             }
         };
+        self.hashed_keys = self.config.hashed_keys.remove(name).unwrap_or_default();
         self.descriptors(&fields, &mut level, &stats::metric_name(name, []), Metric::Plain);
+        self.config.hashed_keys.insert(name.to_owned(), std::mem::take(&mut self.hashed_keys));
         self.config.domains.insert(name.to_owned(), level);
     }
 
@@ -183,9 +198,15 @@ impl Loader<'_> {
     /// Returns whether the values of a descriptor are hashed. Warns once for each `key` that suggests a secret.
     fn is_hashed(&mut self, fields: &Fields<'_>, key: &str, line: usize) -> bool {
         let choice = self.reader.choice(fields, "hash_value").or(self.settings.hashes(key).then_some(true));
+        if choice == Some(true) {
+            self.hashed_keys.insert(key.to_owned());
+        }
         if choice.is_none()
-            && fields.get("share_threshold").is_none()
-            && secrets::is_suggested_by(key)
+            && !matches!(
+                fields.get("share_threshold").map(|it| &it.value),
+                Some(yaml::Value::Scalar(_, Scalar::Boolean(true)))
+            )
+            && (secrets::is_suggested_by(key) || self.hashed_keys.contains(key))
             && self.plain_secrets.insert(key.to_owned())
         {
             let text = format!(

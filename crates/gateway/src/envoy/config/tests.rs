@@ -27,7 +27,7 @@ fn mistakes(texts: &[&str]) -> String {
 fn size(config: &Config, descriptor: &str) -> Option<u32> {
     let pairs = descriptor.split(',').filter_map(|entry| entry.split_once('='));
     let entries: Vec<Entry> = pairs.map(|(key, value)| Entry { key: key.into(), value: value.into() }).collect();
-    config.domain("d")?.find(&entries, &Settings::default()).rule?.limit.as_ref()?.size()
+    config.domain("d")?.find(&entries, |_| false).rule?.limit.as_ref()?.size()
 }
 
 #[test]

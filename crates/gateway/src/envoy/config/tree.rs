@@ -4,7 +4,7 @@
 //! matches, else to the node without a value. There is no backtracking, and only the last node's rule counts.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -17,7 +17,6 @@ use quorate_core::text::escape;
 
 use super::PolicyPlaces;
 use super::problem::Place;
-use crate::envoy::Settings;
 use crate::envoy::proto::Entry;
 use crate::envoy::stats::RuleStats;
 use crate::envoy::window::Window;
@@ -26,6 +25,8 @@ use crate::envoy::window::Window;
 #[derive(Debug, Default)]
 pub(in crate::envoy) struct Config {
     pub(super) domains: HashMap<String, Level>,
+    /// By domain, the keys of the entries that any of its rules hashes.
+    pub(super) hashed_keys: HashMap<String, HashSet<String>>,
     /// Every rule, in the order of the files.
     pub(super) rules: Vec<Arc<Rule>>,
     pub(in crate::envoy) policy_places: PolicyPlaces,
@@ -125,6 +126,10 @@ impl Config {
         self.domains.get(name)
     }
 
+    pub(in crate::envoy) fn hashes(&self, domain: &str, key: &str) -> bool {
+        self.hashed_keys.get(domain).is_some_and(|keys| keys.contains(key))
+    }
+
     pub(in crate::envoy) fn is_empty(&self) -> bool {
         self.domains.is_empty()
     }
@@ -179,8 +184,8 @@ impl Level {
         self.nodes.push(node);
     }
 
-    /// Follows `entries` as far as they match.
-    pub(in crate::envoy) fn find<'a>(&'a self, entries: &'a [Entry], settings: &Settings) -> Match<'a> {
+    /// Follows `entries` as far as they match. Of the others, it hashes those whose key `is_secret`.
+    pub(in crate::envoy) fn find<'a>(&'a self, entries: &'a [Entry], is_secret: impl Fn(&str) -> bool) -> Match<'a> {
         let (mut level, mut nodes) = (self, Path::new());
         for entry in entries {
             let Some(node) = level.step(entry) else { break };
@@ -190,7 +195,7 @@ impl Level {
         let rule = nodes.last().filter(|_| nodes.len() == entries.len()).and_then(|node| node.rule.as_ref());
         let mut shown = Cow::Borrowed(entries);
         for (at, Entry { key, value }) in entries.iter().enumerate() {
-            if nodes.get(at).map_or_else(|| settings.hashes(key), |node| node.is_hashed) && !value.is_empty() {
+            if nodes.get(at).map_or_else(|| is_secret(key), |node| node.is_hashed) && !value.is_empty() {
                 shown.to_mut()[at].value = hashed(value);
             }
         }

@@ -16,9 +16,10 @@ async fn keys_and_metrics_have_only_the_hash() {
   - {{key: listed, {DAY}}}"
     );
     let service = Service::with(&rules, |settings| settings.hash_values = vec!["listed".into()]).await;
-    let calls = "any=abc any=abc,@9 exact=abc,path=p star=abc plain=abc listed=abc other=o,listed=abc,@9";
-    service.expect(&[(calls, "OK 4 7 4 4 1 4 8")]).await;
-    for key in ["any=#", "exact=#|path=p", "star=#", "listed=#", "other=o|listed=#"] {
+    let calls =
+        "any=abc any=abc,@9 exact=abc,path=p star=abc plain=abc listed=abc other=o,listed=abc,@9 other=o,any=abc,@9";
+    service.expect(&[(calls, "OK 4 7 4 4 1 4 8 8")]).await;
+    for key in ["any=#", "exact=#|path=p", "star=#", "listed=#", "other=o|listed=#", "other=o|any=#"] {
         assert!(service.cluster.granted("envoy/day", &format!("d|{}", key.replace('#', HASH))) > 0, "{key}");
     }
     assert_eq!(service.cluster.granted("bucket", HASH), 1);
@@ -37,6 +38,7 @@ async fn rule_that_does_not_hash_keeps_its_keys_and_gets_one_warning() {
         "  - {{key: X-Api-Key, {DAY}}}
   - {{key: X-Api-Key, value: abc, {DAY}}}
   - {{key: tokens, {DAY}}}
+  - {{key: has_api_key, {DAY}}}
   - {{key: token, hash_value: false, {DAY}}}"
     );
     let service = Service::new(&rules).await;
