@@ -8,9 +8,11 @@ pub(crate) const HEADER_BYTES: usize = 64 << 10;
 pub(crate) const HEADERS: usize = 256;
 /// The concurrent requests of one HTTP/2 connection.
 pub(crate) const STREAMS: u32 = 1024;
-/// The requests of one HTTP/2 connection that may be reset before the server has taken them up, as those that time out
-/// during a pause are. More are a flood, which closes the connection.
-pub(crate) const UNREAD_RESETS: usize = 4_096;
+/// The requests of one HTTP/2 connection that may be reset before the server has read them, as those that time out during a
+/// pause are. More than this at once, or in each [`UNREAD_RESETS_WINDOW`], are a flood, which closes the connection.
+pub const UNREAD_RESETS: usize = 8_192;
+/// The time in which a connection regains that many.
+pub const UNREAD_RESETS_WINDOW: Duration = Duration::from_secs(10);
 /// The concurrent requests of one listener.
 pub(crate) const REQUESTS: usize = 16_384;
 /// The memory of one listener's unfinished request bodies, apart from the first [`SMALL_BODY_BYTES`] of each.

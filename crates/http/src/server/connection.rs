@@ -27,6 +27,7 @@ use tower::Service as _;
 use super::Server;
 use super::body::TimedBody;
 use super::listener::Stream;
+use super::resets::{Budgeted, ResetBudget};
 use crate::{caps, metrics};
 
 /// Serves `stream` until it ends. `stopped` resolves when the server stops.
@@ -56,7 +57,7 @@ pub(super) async fn serve(
     let service = service_fn(|request: Request<Incoming>| {
         respond(Arc::clone(&server), activity.begin(request.version()), peer, request)
     });
-    let connection = builder.serve_connection(TokioIo::new(stream), service);
+    let connection = builder.serve_connection(TokioIo::new(Budgeted(stream, ResetBudget::default())), service);
     tokio::pin!(connection);
 
     let drained = async {

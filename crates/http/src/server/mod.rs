@@ -6,6 +6,7 @@ mod connection;
 mod file_limit;
 mod listener;
 mod probes;
+mod resets;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -26,6 +27,7 @@ pub use self::address::Address;
 pub use self::file_limit::connection_limit;
 pub use self::listener::{Io, Listener, listen};
 pub use self::probes::{IsReady, probes};
+pub use self::resets::ResetBudget;
 pub use self::tls::{Acceptor, TlsFiles};
 use crate::throttle::Throttle;
 use crate::{caps, metrics};

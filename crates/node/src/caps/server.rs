@@ -26,9 +26,6 @@ pub const PEER_CALL_BYTES: usize = CALL_BYTES + (LINK_MESSAGES + 1) * SNAPSHOT_B
 pub const ANSWER_BYTES: usize = size_of::<quorate_core::PlaceAnswer>();
 /// Maximum number of concurrent HTTP/2 streams (open calls) per connection.
 pub const STREAMS_PER_CONNECTION: u32 = 256;
-/// Maximum number of calls per connection that are reset before the node has taken them up, as those that time out during a
-/// pause are. More are a flood, which closes the connection.
-pub(crate) const UNREAD_RESETS_PER_CONNECTION: usize = 4_096;
 /// HTTP/2 flow-control window of one stream.
 pub const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 /// HTTP/2 flow-control window of one connection. Each connection can use this much memory in addition to

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use futures::FutureExt as _;
+use quorate_http::server::ResetBudget;
 use quorate_proto::framing;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
@@ -36,6 +37,7 @@ pub(super) struct Connection {
     first_byte: Option<u8>,
     /// The other end of [`Connection::handle`].
     handle: Option<oneshot::Receiver<()>>,
+    resets: ResetBudget,
     caller: Caller,
     _slot: Allotment,
 }
@@ -49,7 +51,15 @@ impl From<Accepted> for Connection {
 impl Connection {
     pub(super) fn new(stream: Box<dyn ByteStream>, caller: Caller, slot: Allotment, deadline: Instant) -> Connection {
         let handshake = Some((0, Box::pin(sleep_until(deadline))));
-        Connection { stream, handshake, first_byte: None, handle: None, caller, _slot: slot }
+        Connection {
+            stream,
+            handshake,
+            first_byte: None,
+            handle: None,
+            resets: ResetBudget::default(),
+            caller,
+            _slot: slot,
+        }
     }
 
     /// Returns a handle for a connection that another task will own. Dropping the handle breaks the connection, and
@@ -89,26 +99,35 @@ impl Connected for Connection {
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        this.poll_handle(cx)?;
-        if let Some(byte) = this.first_byte.take_if(|_| buffer.remaining() > 0) {
+        self.poll_handle(cx)?;
+        // The budget has seen this byte already.
+        if let Some(byte) = self.first_byte.take_if(|_| buffer.remaining() > 0) {
             buffer.put_slice(&[byte]);
             return Poll::Ready(Ok(()));
         }
-        let Some((received, timeout)) = &mut this.handshake else {
-            return Pin::new(&mut this.stream).poll_read(cx, buffer);
+        let before = buffer.filled().len();
+        ready!(self.poll_stream(cx, buffer))?;
+        Poll::Ready(self.resets.record(&buffer.filled()[before..]))
+    }
+}
+
+impl Connection {
+    /// Reads from the stream, unless the handshake has timed out.
+    fn poll_stream(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Some((received, timeout)) = &mut self.handshake else {
+            return Pin::new(&mut self.stream).poll_read(cx, buffer);
         };
-        let reserved = this.caller.reserved.as_ref();
+        let reserved = self.caller.reserved.as_ref();
         if reserved.map_or(*received >= PREFACE_BYTES, |slot| slot.is_used.load(Ordering::Relaxed)) {
-            this.handshake = None;
-            return Pin::new(&mut this.stream).poll_read(cx, buffer);
+            self.handshake = None;
+            return Pin::new(&mut self.stream).poll_read(cx, buffer);
         }
         if timeout.poll_unpin(cx).is_ready() {
             let problem = "timed out waiting for the preface or, on a reserved slot, for a node or operator call";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, problem)));
         }
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut this.stream).poll_read(cx, buffer))?;
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
         *received += buffer.filled().len() - before;
         Poll::Ready(Ok(()))
     }

@@ -153,7 +153,7 @@ async fn serve_http2(
         .http2_keepalive_interval(Some(caps::KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(caps::KEEPALIVE_TIMEOUT))
         .max_concurrent_streams(caps::STREAMS_PER_CONNECTION)
-        .http2_max_pending_accept_reset_streams(Some(caps::UNREAD_RESETS_PER_CONNECTION))
+        .http2_max_pending_accept_reset_streams(Some(quorate_http::caps::UNREAD_RESETS))
         .initial_stream_window_size(caps::STREAM_WINDOW_BYTES)
         .initial_connection_window_size(caps::CONNECTION_WINDOW_BYTES)
         .http2_max_header_list_size(caps::HEADER_BYTES)

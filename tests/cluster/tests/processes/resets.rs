@@ -68,7 +68,7 @@ async fn pause_drops_no_connection_but_a_flood_of_resets_does() {
     let mut answers = Vec::new();
     for (server, address) in servers {
         until("the server listens", || async { TcpStream::connect(&address).ok() }).await;
-        answers.push(answers_after(server, &address, 4_000, None));
+        answers.push(answers_after(server, &address, 8_000, None));
         answers.push(answers_after(server, &address, 100_000, Some(&SHORTEST_HEADERS)));
     }
     gateway.kill().and_then(|()| gateway.wait()).expect("the gateway runs");
