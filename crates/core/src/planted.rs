@@ -463,6 +463,16 @@ faults! {
     SuppliedIdReachesSuccessor,
     /// Middleware sends a supplied ID that looks like the hash of another as it is. Breaks "Billed equals served".
     SuppliedIdReachesHash,
+    /// A replay that fails is not given up, as if it had no part in the charge. Breaks "Billed equals served".
+    FailedReplayKeepsHold,
+    /// A body that is pending at first is not refunded if it fails without a chunk. Breaks "Billed equals served".
+    PendingBodyDropsBill,
+    /// A hang-up after the handler has started counts as status 500, and is refunded. Breaks "Billed equals served".
+    HangUpCountsAsFailure,
+    /// A frame without an answer is not given up if the unary call after it is refused. Breaks "Billed equals served".
+    LostFrameNotGivenUp,
+    /// An attempt's number is a hash of its ID, so all attempts count as one holder. Breaks "Billed equals served".
+    AttemptsShareNumber,
     /// The test of who is left takes every link for intact. Breaks "No command causes an outage".
     MajorityIgnoresLinks,
     /// The test of who is left counts on sick nodes. Breaks "No command causes an outage".

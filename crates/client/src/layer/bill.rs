@@ -33,6 +33,9 @@ impl Bill {
     /// may leave the refund to the first request, so it gives up its own hold. "Not found" can be the answer to a lookup.
     pub(super) fn end_with(&mut self, status: StatusCode) {
         self.is_awaited = false;
+        if quorate_core::planted!(FailedReplayKeepsHold) && self.decided.replayed {
+            return;
+        }
         let is_answer = matches!(status.as_u16(), 404 | 410) && self.rules.refund_on.is_some();
         let is_failed_replay = self.decided.replayed && status.as_u16() >= 400 && !is_answer;
         if is_failed_replay || self.rules.refund_on.as_ref().is_some_and(|is_refunded| is_refunded(status)) {
@@ -47,6 +50,10 @@ impl Bill {
         bill.is_awaited = true;
         let polled = poll();
         bill.is_awaited = polled.is_pending();
+        if quorate_core::planted!(PendingBodyDropsBill) && polled.is_pending() {
+            bill.is_awaited = false;
+            return polled;
+        }
         match &polled {
             Poll::Ready(Some(Err(_))) => bill.end_with(StatusCode::INTERNAL_SERVER_ERROR),
             Poll::Ready(Some(Ok(frame))) if !frame.data_ref().is_some_and(Bytes::is_empty) => {
@@ -74,6 +81,9 @@ impl std::fmt::Debug for Bill {
 
 impl Drop for Bill {
     fn drop(&mut self) {
+        if quorate_core::planted!(HangUpCountsAsFailure) && self.is_awaited && !self.rules.refunds_if_canceled {
+            self.end_with(StatusCode::INTERNAL_SERVER_ERROR);
+        }
         if self.is_awaited && std::thread::panicking() {
             self.end_with(StatusCode::INTERNAL_SERVER_ERROR);
         } else if self.is_awaited && self.rules.refunds_if_canceled {

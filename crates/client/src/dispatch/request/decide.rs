@@ -106,6 +106,13 @@ impl Dispatcher {
         if id.caller == CallerKind::Gateway && id.attempt.is_some() {
             return Some(Cleanup::Never);
         }
+        if quorate_core::planted!(AttemptsShareNumber)
+            && id.attempt.is_none()
+            && id.origin == Origin::Caller
+            && refunds_if_late
+        {
+            id.number(id.text.bytes().fold(1, |hash: u64, byte| hash.wrapping_mul(31).wrapping_add(byte.into())));
+        }
         if id.attempt.is_none() && (refunds_if_late || id.charges_if_refunded || id.skips_denials) {
             id.number(self.attempt_numbers.lock().unwrap_or_else(PoisonError::into_inner).seed());
         }

@@ -230,6 +230,14 @@ impl LifeCycle {
             }
             _ => {}
         }
+        if quorate_core::planted!(LostFrameNotGivenUp)
+            && self.terms.cleanup == Cleanup::LateGrants
+            && matches!(self.earlier, Earlier::Frame(_))
+            && !error.may_have_charged()
+        {
+            self.set_unless_rollback(Hold::None);
+            return self.end(self.hold, Action::Fail(self.earlier.cover(error)));
+        }
         let error = self.earlier.cover(error);
         self.set_unless_rollback(if error.may_have_charged() { Hold::Possible } else { Hold::None });
         self.end(self.hold, Action::Fail(error))

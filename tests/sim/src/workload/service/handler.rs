@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream::{self, Iter};
+use futures::stream::{self, BoxStream, StreamExt as _};
 use http::{Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::StreamBody;
@@ -16,8 +16,8 @@ use super::Refunds;
 use super::instance::{Visit, Work};
 use crate::common::coverage::Fault;
 
-/// The body of a response. All its chunks are ready at once.
-pub(super) type Chunks = StreamBody<Iter<std::vec::IntoIter<io::Result<Frame<Bytes>>>>>;
+/// The body of a response. It is pending at its first poll, and then all its chunks are ready.
+pub(super) type Chunks = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
 
 /// The random choices of the handler of one attempt.
 #[derive(Clone, Copy, Debug, Default)]
@@ -124,7 +124,7 @@ pub(super) async fn handle(client: Client, request: Request<()>) -> io::Result<R
 fn respond(visit: &Visit, failure: Option<Failure>) -> io::Result<Response<Chunks>> {
     let chunk = || Ok(Frame::data(Bytes::from_static(b"result")));
     let broken = || io::Error::other("the handler has failed");
-    let (status, chunks) = match failure {
+    let (status, mut chunks) = match failure {
         None if visit.handling.breaks_off => (StatusCode::OK, vec![chunk(), Err(broken())]),
         None => (StatusCode::OK, vec![chunk()]),
         Some(Failure::Status) => {
@@ -141,7 +141,8 @@ fn respond(visit: &Visit, failure: Option<Failure>) -> io::Result<Response<Chunk
         }
         Some(Failure::Timeout) => unreachable!("such a handler never finishes"),
     };
-    let mut response = Response::new(StreamBody::new(stream::iter(chunks)));
+    let chunks = stream::once(async { futures::pending!() }).map(move |()| stream::iter(std::mem::take(&mut chunks)));
+    let mut response = Response::new(StreamBody::new(chunks.flatten().boxed()));
     *response.status_mut() = status;
     Ok(response)
 }

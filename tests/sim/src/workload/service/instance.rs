@@ -202,7 +202,12 @@ impl Instance {
         let wait = if visit.handling.failure == Some(Failure::Timeout) { HANDLER_TIMEOUT } else { Duration::MAX };
         let Ok(Ok(response)) = timeout(wait, self.call_layer(visit)).await else { return Reply::Failed };
         let (response, mut body) = response.into_parts();
-        if let Some(Err(_)) = body.frame().await {
+        // The second poll follows at once, so that no hang-up comes between the handler's work and its first chunk.
+        let first = match futures::poll!(body.frame()) {
+            std::task::Poll::Ready(first) => first,
+            std::task::Poll::Pending => body.frame().await,
+        };
+        if let Some(Err(_)) = first {
             return Reply::Failed;
         }
         while let Some(Ok(_)) = body.frame().await {}
