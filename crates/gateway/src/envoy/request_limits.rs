@@ -219,6 +219,7 @@ fn validate(request: &RateLimitRequest) -> Result<(), CallError> {
     }
 }
 
+#[expect(clippy::large_enum_variant, reason = "most descriptors are limited, and a box would cost each an allocation")]
 enum Resolved {
     Unmatched,
     Unlimited,
