@@ -36,6 +36,7 @@ fn calls(count: u32, headers: Option<&[u8]>) -> Vec<u8> {
 }
 
 /// Sends such calls to the process `server`, which is paused at first. Returns whether it answers the last one.
+#[expect(clippy::disallowed_methods, reason = "the sockets block, and the server is a real process")]
 fn answers_after(server: Pid, address: &str, resets: u32, headers: Option<&[u8]>) -> bool {
     let mut socket = TcpStream::connect(address).expect("the server listens");
     socket.write_all(&opening()).expect("the connection is open");

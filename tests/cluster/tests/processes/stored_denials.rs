@@ -46,7 +46,8 @@ async fn assert_remedies_serve(client: &Client, admin: &Admin) {
     for ((policy, remedy), shard) in cases.into_iter().flat_map(|case| [(case, 1), (case, 2)]) {
         let key_on = |wanted: u32| {
             let mut keys = (0..).map(|nth| format!("{policy}-{remedy:?}-{shard}-{nth}"));
-            keys.find(|key| client.shard_of(key).unwrap().0 == wanted).unwrap()
+            keys.find(|key| client.shard_of(key).expect("the client has a topology").0 == wanted)
+                .expect("some key is on the shard")
         };
         let (calls_key, key) = (key_on(1), key_on(shard));
         let constant = |key: String| move |_: &Parts| Some(key.clone());
@@ -59,21 +60,27 @@ async fn assert_remedies_serve(client: &Client, admin: &Admin) {
 
         match remedy {
             Remedy::TopUp => {}
-            Remedy::Unblock => drop(client.block(policy, &key, Duration::from_secs(3_000)).await.unwrap()),
-            _ => assert!(client.check(policy, &key).await.unwrap().allowed),
+            Remedy::Unblock => {
+                drop(client.block(policy, &key, Duration::from_secs(3_000)).await.expect("the call succeeds"))
+            }
+            _ => assert!(client.check(policy, &key).await.expect("the call succeeds").allowed),
         }
         for _ in 0..REPEATS {
             assert_eq!(status().await, StatusCode::TOO_MANY_REQUESTS, "{key}");
         }
         match remedy {
-            Remedy::TopUp => drop(admin.credits_change(policy, CreditChange::add(&*key, "lot", 1)).await.unwrap()),
-            Remedy::Upgrade => drop(admin.plan_assign(Assignment::new(&*key, "pro")).await.unwrap()),
-            Remedy::Override => drop(admin.override_set(NewOverride::new(policy, &key).limit(2)).await.unwrap()),
-            Remedy::Unblock => drop(admin.unblock(policy, &key).await.unwrap()),
-            Remedy::Reset => drop(client.reset(policy, &key).await.unwrap()),
+            Remedy::TopUp => {
+                drop(admin.credits_change(policy, CreditChange::add(&*key, "lot", 1)).await.expect("the call succeeds"))
+            }
+            Remedy::Upgrade => drop(admin.plan_assign(Assignment::new(&*key, "pro")).await.expect("the call succeeds")),
+            Remedy::Override => {
+                drop(admin.override_set(NewOverride::new(policy, &key).limit(2)).await.expect("the call succeeds"))
+            }
+            Remedy::Unblock => admin.unblock(policy, &key).await.expect("the call succeeds"),
+            Remedy::Reset => drop(client.reset(policy, &key).await.expect("the call succeeds")),
         }
         assert_eq!([status().await, status().await], [StatusCode::OK; 2], "{key}");
-        let totals = admin.usage_get("calls", &calls_key).await.unwrap();
+        let totals = admin.usage_get("calls", &calls_key).await.expect("the call succeeds");
         assert_eq!(totals.iter().map(|total| total.used).sum::<u64>(), 1, "{key}");
     }
 }
