@@ -487,6 +487,10 @@ faults! {
     DrainTestsFirstGroup,
     /// The test of who is left counts on neither end of a broken link. Breaks "No command causes an outage".
     MajorityDropsLinkEnds,
+    /// A node that reaches no other takes its groups for lost, although a leader calls it. Breaks "No command causes an outage".
+    MajorityTrustsBlindNode,
+    /// The test of who is left counts on nodes whose disks are nearly full. Breaks "No command causes an outage".
+    MajorityIgnoresFullDisks,
     /// Timely checks do not end the advice on missed deadlines, which only ages out. Breaks "Health names the cause".
     AdviceOutlastsRecovery,
     /// The round trip to a majority is the shortest one, which is the node's own zero. Breaks "Health names the cause".

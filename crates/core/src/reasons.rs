@@ -136,6 +136,14 @@ pub fn needs_upgrade(version: ShardVersion) -> &'static str {
     }
 }
 
+/// Returns whether `message` has a refusal that correct callers get in ordinary use.
+#[doc(hidden)]
+pub fn is_routine(message: &str) -> bool {
+    let of_repeats = [KEY_REUSED, KEY_EXPIRED, REPEATED, GIVEN_UP, SUPERSEDED, HANDLE_SPENT, HANDLE_EXPIRED];
+    let of_changes = [MOVED, PARTLY_CORRECTED, LEASE_OVERRIDDEN, STALE_CHANGE, STALE_REVISION];
+    of_repeats.iter().chain(&of_changes).any(|text| message.contains(text))
+}
+
 /// A reason on which a node acts. [`Refusal`](crate::Refusal) cannot gain variants, so this is the one place that tells
 /// them apart by their constants. Not part of the stable API.
 #[doc(hidden)]

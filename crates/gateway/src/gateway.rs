@@ -11,7 +11,6 @@ use quorate_client::admin::ClusterPin;
 use quorate_client::layer::Responder;
 use quorate_http::api::{Api, Options};
 use quorate_http::metrics::Recorder;
-use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -77,7 +76,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     for (server, listener) in listen::bind(&settings.listeners, routes, traces.as_ref()).await? {
         servers.spawn(server.run_until(listener, stopped.clone()));
     }
-    notify(NotifyState::Ready);
+    notify("READY=1");
 
     let mut background = JoinSet::new();
     // A restored cluster has another ID, and would reject a pinned admin for good.
@@ -95,7 +94,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
 
     tracing::info!("stopping");
     health.set(false).await;
-    notify(NotifyState::Stopping);
+    notify("STOPPING=1");
     let shut_down = async {
         sleep(settings.shutdown_delay).await;
         drop(stop);
@@ -120,6 +119,7 @@ fn metrics_route(recorder: Recorder, rls: Rls) -> MethodRouter {
     get(move || {
         let mut text = String::new();
         recorder.write(&mut text);
+        metrics::write_unserved(&mut text);
         rls.write_metrics(&mut text);
         process::write_metrics(&mut text, started);
         std::future::ready(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text))
@@ -148,8 +148,8 @@ async fn drain(servers: JoinSet<()>, within: Duration) {
 }
 
 /// Tells systemd, if it supervises the process.
-fn notify(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(&[state]) {
+fn notify(assignment: &str) {
+    if let Err(error) = quorate_http::systemd::notify(&[assignment]) {
         tracing::warn!(%error, "cannot notify systemd");
     }
 }

@@ -1,9 +1,14 @@
 //! The gateway's metrics, besides those of its listeners.
 
+use std::fmt::Write as _;
+
 use metrics::{describe_gauge, gauge};
 use quorate_http::metrics::Recorder;
 pub(crate) use quorate_http::metrics::reload_failing;
+use quorate_http::unserved::{Fault, LASTING_HELP, OF_SERVERS, Reason, TOTAL_HELP};
 
+const UNSERVED: &str = "quorate_unserved_total";
+const LASTING: &str = "quorate_unserved_lasting";
 const READY: &str = "quorate_gateway_ready";
 const XDS_CONNECTED: &str = "quorate_gateway_xds_connected";
 const MISSING_POLICIES: &str = "quorate_gateway_missing_policies";
@@ -30,4 +35,19 @@ pub(crate) fn xds_connected(is_connected: bool) {
 
 pub(crate) fn missing_policies(rules: &'static str, count: usize) {
     gauge!(MISSING_POLICIES, "rules" => rules).set(count as f64);
+}
+
+/// Appends the count of what the gateway's callers did not get.
+pub(crate) fn write_unserved(text: &mut String) {
+    let labels =
+        |reason: Reason| format!(r#"port="gateway",reason="{}",fault="{}""#, reason.name(), reason.fault().name());
+    // Writing to a `String` cannot fail.
+    let _ = writeln!(text, "# HELP {UNSERVED} {TOTAL_HELP}\n# TYPE {UNSERVED} counter");
+    for &reason in Reason::ALL {
+        let _ = writeln!(text, "{UNSERVED}{{{}}} {}", labels(reason), OF_SERVERS.total(reason));
+    }
+    let _ = writeln!(text, "# HELP {LASTING} {LASTING_HELP}\n# TYPE {LASTING} gauge");
+    for &reason in Reason::ALL.iter().filter(|reason| reason.fault() != Fault::None) {
+        let _ = writeln!(text, "{LASTING}{{{}}} {}", labels(reason), u8::from(OF_SERVERS.lasting(reason).is_some()));
+    }
 }

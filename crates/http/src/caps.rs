@@ -59,3 +59,18 @@ pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const STDERR_QUEUE_BYTES: usize = 1 << 20;
 /// The time for which a process that exits or panics waits for that reader.
 pub(crate) const STDERR_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The time for which a port remembers the calls that it has not served.
+pub(crate) const UNSERVED_WINDOW: Duration = Duration::from_secs(45);
+/// The time for which a reason must go on before it is reported.
+pub(crate) const UNSERVED_MIN_DURATION: Duration = Duration::from_secs(10);
+/// The longest pause within one run of a reason.
+pub(crate) const UNSERVED_MAX_GAP: Duration = Duration::from_secs(15);
+/// The shortest pause that ends a run.
+pub(crate) const UNSERVED_MIN_SILENCE: Duration = Duration::from_secs(4);
+/// The share of the calls from which a reason that a busy cluster always has is reported.
+pub(crate) const UNSERVED_PERCENT: u64 = 1;
+/// The most characters of an error that a finding quotes.
+pub(crate) const UNSERVED_EXAMPLE_CHARS: usize = 200;
+/// The shortest time between two warnings about tokens that arrive in plaintext.
+pub(crate) const PLAINTEXT_TOKEN_LOG_INTERVAL: Duration = Duration::from_secs(600);

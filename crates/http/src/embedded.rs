@@ -112,6 +112,12 @@ impl Embedded {
         Ok(Embedded { url, api, stop, task, _thread: thread })
     }
 
+    /// Keeps the API from reporting a policy as missing while `is_up_to_date` says that its node may lack it.
+    pub fn with_freshness(self, is_up_to_date: impl Fn() -> bool + Send + Sync + 'static) -> Embedded {
+        self.api.follow_freshness(Box::new(is_up_to_date));
+        self
+    }
+
     /// Returns the URL by which this machine reaches the API.
     pub fn url(&self) -> &str {
         &self.url

@@ -7,7 +7,8 @@
 //
 //   embedded                          the API inside a node or `quorated dev`
 //   api, server                       the routes under /v1; listeners and connections
-//   reload, metrics, stderr           files that are followed; metrics; the log's output
+//   reload, metrics, unserved         files that are followed; metrics; the count of calls without a decision
+//   stderr, systemd                   the log's output; notifications to the service manager
 //   header, throttle, error, caps     small shared helpers
 
 #[doc(hidden)]
@@ -29,4 +30,8 @@ pub mod server;
 #[doc(hidden)]
 pub mod stderr;
 #[doc(hidden)]
+pub mod systemd;
+#[doc(hidden)]
 pub mod throttle;
+#[doc(hidden)]
+pub mod unserved;

@@ -1,4 +1,4 @@
-//! Problems in a node's status: the codes of `NodeStatus.problem_code`, and the text form of a [`NodeProblem`].
+//! Problems in a node's status: the codes on which programs act, and the text form of a [`NodeProblem`].
 
 use std::fmt;
 
@@ -12,6 +12,17 @@ pub const DATA_LOST: &str = "data_lost";
 pub const WRONG_NODE: &str = "wrong_node";
 /// The node and the one that reports the status do not accept each other's TLS settings or certificates.
 pub const TLS_REFUSED: &str = "tls_refused";
+
+/// The code of advice that a node's port has decided no call at all for a while. The cluster is then unhealthy.
+pub const CALLS_UNDECIDED: &str = "calls_undecided";
+/// The code of advice that a node keeps refusing connections for lack of capacity. The cluster is then unhealthy.
+pub const CONNECTIONS_REFUSED: &str = "connections_refused";
+/// The code of advice that a part of the calls keeps getting no decision.
+pub const CALLS_FAILING: &str = "calls_failing";
+/// The code of advice that a known caller keeps being refused for its credentials.
+pub const CALLER_REFUSED: &str = "caller_refused";
+/// The code of advice that a caller keeps sending wrong calls.
+pub const CALLER_ERROR: &str = "caller_error";
 
 impl NodeProblem {
     /// Creates a problem. `summary` must not contain `"; "`, at which released tools split the text form.

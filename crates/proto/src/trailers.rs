@@ -27,6 +27,9 @@ pub const STALE_REVISION: &str = "stale_revision";
 pub const NEEDS_FORCE: &str = "needs_force";
 /// The call must be sent with its request ID's successor.
 pub const SUPERSEDED: &str = "superseded";
+/// The nodes' reports show that the change would make the service worse. A node of an earlier release may accept it, so
+/// the caller must ask no other.
+pub const HARMFUL: &str = "harmful";
 
 /// The response header, with the value `true`, of an answer that was stored for an earlier call.
 pub const REPLAYED: &str = "quorate-replayed";

@@ -19,6 +19,7 @@ use crate::error::Error;
 use crate::identity::Role;
 use crate::pem::Pem;
 use crate::time::{self, format_time};
+use crate::verifier::IssuerFirst;
 
 /// ring's algorithms, with the cheapest cipher first. The key exchanges keep their order: a rustls server chooses by
 /// its own ranking, so a client that starts with another one only adds a round trip.
@@ -241,7 +242,8 @@ impl OwnCertificate {
     fn server_config(&self, verifier: Arc<dyn ClientCertVerifier>) -> Result<ServerConfig, rustls::Error> {
         let builder = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER)).with_safe_default_protocol_versions();
         let resolver = Arc::new(SingleCertAndKey::from(Arc::clone(&self.key)));
-        let mut config = builder?.with_client_cert_verifier(verifier).with_cert_resolver(resolver);
+        let mut config =
+            builder?.with_client_cert_verifier(Arc::new(IssuerFirst(verifier))).with_cert_resolver(resolver);
         config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;

@@ -25,6 +25,7 @@ mod pem;
 mod reload;
 mod socket;
 mod time;
+mod verifier;
 
 pub use certificate::{CertificateInfo, inspect, validity};
 pub use config::server_config;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use quorate_tls::Role;
-use quorate_tls::issue::{self, Authority, Request};
+use quorate_tls::issue::{self, Authority, Pair, Request};
 
 use super::revoke;
 use super::runtime::block_on;
@@ -71,6 +71,16 @@ pub enum CertCommand {
     },
     /// List the revoked certificates
     Revoked,
+    /// Issue a gateway's certificate, which only serves and gives no access to the cluster: NAME.crt and NAME.key
+    #[non_exhaustive]
+    Server {
+        /// The options that all certificates share.
+        #[command(flatten)]
+        common: IssueArgs,
+        /// DNS name or IP address by which callers reach the gateway; repeat it for each
+        #[arg(long, value_name = "HOST", required = true, value_delimiter = ',')]
+        host: Vec<String>,
+    },
 }
 
 impl CertCommand {
@@ -131,12 +141,18 @@ pub fn run(global: &Global, command: CertCommand) -> Outcome {
         CertCommand::Node { common, host } => {
             let mut request = Request::new(&common.name, Role::Node);
             request.hosts = host;
-            vec![write(&common, request)?]
+            vec![write(&common, request, Authority::issue)?]
         }
         CertCommand::Client { common, role, policy } => {
             let mut request = Request::new(&common.name, role);
             request.policies = policy;
-            vec![write(&common, request)?]
+            vec![write(&common, request, Authority::issue)?]
+        }
+        CertCommand::Server { common, host } => {
+            // It is validated like a node's.
+            let mut request = Request::new(&common.name, Role::Node);
+            request.hosts = host;
+            vec![write(&common, request, |ca, request| ca.server(&request.name, &request.hosts, common.valid_for))?]
         }
         CertCommand::Inspect { files } => files,
         CertCommand::Revoke { certificate, dir, force } => {
@@ -154,7 +170,11 @@ pub fn run(global: &Global, command: CertCommand) -> Outcome {
 }
 
 /// Issues a certificate, and returns its path.
-fn write(IssueArgs { name, dir, out, valid_for, force }: &IssueArgs, request: Request) -> Result<PathBuf, Failure> {
+fn write(
+    IssueArgs { name, dir, out, valid_for, force }: &IssueArgs,
+    request: Request,
+    issue: impl Fn(&Authority, &Request) -> Result<Pair, quorate_tls::Error>,
+) -> Result<PathBuf, Failure> {
     request.validate().map_err(Failure::usage)?;
     let out = out.as_ref().unwrap_or(dir);
     let [certificate, key] = ["crt", "key"].map(|extension| out.join(format!("{name}.{extension}")));
@@ -162,7 +182,8 @@ fn write(IssueArgs { name, dir, out, valid_for, force }: &IssueArgs, request: Re
         let existing = existing.display();
         return Err(Failure::failed(format!("{existing} exists already; pass --force to replace it")));
     }
-    let pair = Authority::load(dir).and_then(|ca| ca.issue(&request.valid_for(*valid_for))).map_err(Failure::failed)?;
+    let pair =
+        Authority::load(dir).and_then(|ca| issue(&ca, &request.valid_for(*valid_for))).map_err(Failure::failed)?;
     let replaced = quorate_tls::inspect(&certificate).ok().and_then(|chain| chain.into_iter().next());
     if *force { pair.replace(out, name) } else { pair.write(out, name) }.map_err(Failure::failed)?;
     note(&format!("created {} and {}", certificate.display(), key.display()));

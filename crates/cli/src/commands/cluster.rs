@@ -8,6 +8,7 @@ use quorate_client::admin::NewCluster;
 use quorate_core::text::number::{parse_whole, whole_in};
 use quorate_core::{NodeId, ShardId, caps};
 
+use super::members::{self, CheckMembersArgs};
 use super::split::{ReshardArgs, reshard};
 use crate::argument_error::ArgumentError;
 use crate::consent::Consent;
@@ -40,6 +41,8 @@ pub enum ClusterCommand {
     Reshard(ReshardArgs),
     /// Make the shards' time jump to clocks that were stepped forward, instead of catching up slowly
     AdvanceTime(AdvanceTimeArgs),
+    /// Exit 7 if more than one running member is missing from a list; for an orchestrator, before it deletes nodes
+    CheckMembers(CheckMembersArgs),
 }
 
 /// Arguments of `cluster init`.
@@ -122,6 +125,7 @@ pub async fn run(global: &Global, command: ClusterCommand) -> Outcome {
         ClusterCommand::Upgrade(args) => upgrade(global, args.consent).await,
         ClusterCommand::Reshard(args) => reshard(global, args).await,
         ClusterCommand::AdvanceTime(args) => advance_time(global, args.consent).await,
+        ClusterCommand::CheckMembers(args) => members::check(global, args).await,
     }
 }
 

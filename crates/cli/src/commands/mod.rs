@@ -21,6 +21,7 @@ pub mod false_positive;
 mod key_warnings;
 pub mod keys;
 pub mod man;
+mod members;
 pub mod node;
 pub mod overrides;
 pub mod permit;

@@ -11,7 +11,7 @@ use crate::diagnose::{first_warning, group_names, groups_needing, removal_blocke
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::names::NodeName;
-use crate::output::show;
+use crate::output::{note, show};
 use crate::progress::{DrainTracker, Progress, RemovalTracker, still_holds};
 use crate::views::cluster::{NodeView, StatusView};
 use crate::views::node::{NodeInfoView, NodeOutcome, NodeOutcomeView, NodesView};
@@ -221,7 +221,13 @@ async fn carry_out_removal(
     // Prefer the other nodes as endpoints, because this one stops when the removal completes.
     let global = connect::prefer_other_nodes(global, status, node);
     let replacement = replacement.map(|replacement| NodeId(replacement.id));
-    connect::admin(&global)?.node_remove(NodeRemoval { node: NodeId(node.id), heir: replacement, undo: false }).await?;
+    let removal = NodeRemoval { node: NodeId(node.id), heir: replacement, undo: false };
+    if let Some(heir) = connect::admin(&global)?.start_node_removal(removal).await?.short_of_memory {
+        note(&format!(
+            "quorate: warning: {heir} has too little memory for the state that it takes over, so new keys may be refused; \
+             restart it with a larger `memory.state_bytes`, or add a node"
+        ));
+    }
     let mut tracker = RemovalTracker::new(node.id);
     let outcome = wait_options.wait(&global, |status| tracker.progress(status)).await?;
     let (code, is_gone) = (outcome.code(), outcome == WaitOutcome::Done);

@@ -54,13 +54,15 @@ pub(crate) fn with_all_nodes(global: &Global, status: &StatusView) -> Global {
 }
 
 /// Returns `global` with endpoints that outlive `node`: the other configured endpoints, then other reachable nodes, and
-/// `node` itself last if it was configured.
+/// `node` itself last if it was configured. Nodes of this release come first, because earlier ones refuse fewer harmful steps.
 pub(crate) fn prefer_other_nodes(global: &Global, status: &StatusView, node: &NodeView) -> Global {
     let (own, mut nodes): (Vec<_>, Vec<_>) =
         global.nodes().into_iter().partition(|named| address::is_same(named, &node.address));
     let others = status.nodes.iter().filter(|other| other.id != node.id && other.reachable);
     let others = others.map(|other| other.address.clone()).filter(|other| !address::is_same(other, &node.address));
     nodes.extend(others.take(caps::EXTRA_ENDPOINTS));
+    let is_current = |node: &NodeView| node.version == env!("CARGO_PKG_VERSION");
+    nodes.sort_by_key(|named| !status.nodes.iter().any(|it| is_current(it) && address::is_same(named, &it.address)));
     nodes.extend(own);
     Global { endpoints: Some(Endpoints(nodes)), ..global.clone() }
 }

@@ -3,6 +3,7 @@
 //! Nodes of release 0.1.0 send only text. The fallbacks for them are the only code that depends on a node's wording.
 
 use quorate_client::admin::{NodeProblem, UnreachableCause};
+use quorate_proto::problem::{CALLS_UNDECIDED, CONNECTIONS_REFUSED};
 
 use crate::views::cluster::NodeView;
 
@@ -14,6 +15,9 @@ pub(super) const REPLICAS_MISSING: &str = "replicas_missing";
 
 /// The codes of advice that makes the cluster unhealthy. A warning would also make its node unfit, to no purpose.
 const TIME_OR_DATA_LOST: [&str; 2] = ["time_far_behind", "entries_lost"];
+
+/// The codes of advice that callers go unserved by the cluster's fault, which makes it unhealthy too.
+const CALLERS_UNSERVED: [&str; 2] = [CALLS_UNDECIDED, CONNECTIONS_REFUSED];
 
 /// A warning or a piece of advice from a node.
 pub(super) struct Reported<'a> {
@@ -42,7 +46,15 @@ pub(super) fn advice(node: &NodeView) -> Vec<Reported<'_>> {
     let mut advice = read(&node.advice_details, &node.advice);
     advice.retain(|one| one.code != MEMORY_PRESSURE || node.memory_pressure.is_empty());
     advice.retain(|one| one.code != REPLICAS_MISSING && !TIME_OR_DATA_LOST.contains(&one.code));
+    advice.retain(|one| !CALLERS_UNSERVED.contains(&one.code));
     advice
+}
+
+/// Returns the node's reports that it leaves its callers unserved.
+pub(super) fn callers_unserved(node: &NodeView) -> Vec<Reported<'_>> {
+    let mut reports = read(&node.advice_details, &node.advice);
+    reports.retain(|one| CALLERS_UNSERVED.contains(&one.code));
+    reports
 }
 
 /// Returns the node's reports that its shards are far behind the clocks, or have lost committed entries.

@@ -1,10 +1,12 @@
 //! Collects all problems of a cluster, in the order in which they are shown.
 
+use super::node_messages::callers_unserved;
 use super::{groups, nodes, security, shares};
 use crate::views::cluster::StatusView;
 use crate::views::health::Problem;
 
-/// Returns every problem that makes the cluster unhealthy: those of nodes, then of groups, then of memory.
+/// Returns every problem that makes the cluster unhealthy: those of nodes, then of groups, then of memory, and last
+/// the callers that go unserved, because the others may explain that.
 pub(super) fn problems(status: &StatusView) -> Vec<Problem> {
     if !status.in_cluster {
         return status.nodes.iter().map(nodes::outside_cluster).collect();
@@ -20,5 +22,6 @@ pub(super) fn problems(status: &StatusView) -> Vec<Problem> {
         .chain(groups::lagging(status, &down))
         .chain(groups::lost_time_or_data(status))
         .chain(shares::problems(status))
+        .chain(status.nodes.iter().flat_map(|node| nodes::reported_problems(node, callers_unserved(node))))
         .collect()
 }

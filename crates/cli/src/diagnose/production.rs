@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_client::admin::ClusterStatus;
+use quorate_proto::problem::{CALLER_ERROR, CALLER_REFUSED};
 
 use super::wording::{group_names, node_names};
 use crate::human::{duration, micros, time};
@@ -14,8 +15,8 @@ use crate::views::health::{HealthView, NO_FAULT_TOLERANCE, Problem};
 const BACKUP_AGE_US: i64 = 26 * 3_600 * 1_000_000;
 /// The clients' default deadline, which counts until the nodes have seen another.
 const DEFAULT_DEADLINE: Duration = Duration::from_millis(50);
-/// The advice that describes a choice of the operator, or passes by itself.
-const HARMLESS: [&str; 3] = ["distant", "probation", "probe_skipped"];
+/// The advice that describes a choice of the operator, passes by itself, or is about one caller.
+const HARMLESS: [&str; 5] = ["distant", "probation", "probe_skipped", CALLER_ERROR, CALLER_REFUSED];
 
 impl HealthView {
     /// Turns the advice into problems, and adds the requirements of production that `cluster` does not meet at `now_us`.
@@ -165,5 +166,7 @@ mod tests {
     fn advice_fails_production_unless_it_is_harmless() {
         assert_eq!(problems(3, |node| advise(node, "deadlines_missed_disk")), "deadlines_missed_disk");
         assert_eq!(problems(3, |node| advise(node, "distant")), "");
+        assert_eq!(problems(3, |node| advise(node, "caller_error")), "");
+        assert_eq!(problems(3, |node| advise(node, "calls_failing")), "calls_failing");
     }
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use quorate_client::admin::RevokedCertificate;
 use quorate_core::text::escape;
-use quorate_tls::{CertificateInfo, Role, format_time};
+use quorate_tls::{CertificateInfo, IdentityError, Role, format_time};
 use serde::Serialize;
 
 use super::or_dash;
@@ -38,6 +38,7 @@ impl CertificateView {
     /// Describes a certificate in `file` at the time `now`, in seconds since the Unix epoch.
     pub(crate) fn new(file: &Path, info: CertificateInfo, now: i64) -> CertificateView {
         let problem = problem(&info, now);
+        let is_server = only_serves(&info);
         let identity = info.identity.ok();
         CertificateView {
             file: file.display().to_string(),
@@ -45,7 +46,7 @@ impl CertificateView {
             issuer: info.issuer,
             is_ca: info.is_ca,
             name: identity.as_ref().map(|identity| identity.name.clone()),
-            role: identity.as_ref().map(|identity| identity.role.as_str()),
+            role: identity.as_ref().map(|identity| identity.role.as_str()).or(is_server.then_some("server")),
             hosts: info.hosts,
             policies: identity.map(|identity| identity.policies).unwrap_or_default(),
             not_before: format_time(info.not_before),
@@ -60,13 +61,19 @@ impl CertificateView {
     }
 }
 
+/// Returns whether the certificate is like those of `cert server`.
+fn only_serves(info: &CertificateInfo) -> bool {
+    let has_no_role = info.identity == Err(IdentityError::NoRole);
+    has_no_role && info.is_for_servers && !info.is_for_clients && !info.hosts.is_empty()
+}
+
 fn problem(info: &CertificateInfo, now: i64) -> Option<String> {
     let is_node = info.identity.as_ref().is_ok_and(|identity| identity.role == Role::Node);
     let problem = match &info.identity {
         _ if now > info.not_after => "the certificate has expired; issue a new one",
         _ if now < info.not_before => "the certificate is not valid yet; check the clock",
         Ok(_) if info.is_ca => "the certificate has a role but is that of a CA, so nobody can authenticate with it",
-        _ if info.is_ca => return None,
+        _ if info.is_ca || only_serves(info) => return None,
         Err(why) => return Some(why.to_string()),
         _ if !info.is_for_clients => "the certificate is not valid for clients; give it the usage clientAuth",
         _ if is_node && !info.is_for_servers => {

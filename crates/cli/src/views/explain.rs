@@ -16,6 +16,8 @@ use crate::output::View;
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct ExplainView {
     pub(crate) key: String,
+    /// The text that stands for the key in the nodes' logs.
+    pub(crate) log_text: String,
     shard: u32,
     stamp_us: i64,
     policies: Vec<ReportView>,
@@ -140,6 +142,7 @@ struct DenialView {
 impl ExplainView {
     pub(crate) fn new(key: String, explanation: Explanation) -> ExplainView {
         ExplainView {
+            log_text: log_text(&key),
             key,
             shard: explanation.shard.0,
             stamp_us: explanation.stamp.0,
@@ -173,8 +176,16 @@ impl View for ExplainView {
             let hint = spelling_hint(&self.similar_keys);
             blocks.push(format!("{key} has no usage, override or recent denial\n{hint}"));
         }
+        if self.log_text != format!("key=\"{}\"", self.key) {
+            blocks.push(format!("the nodes' logs spell this key as {}\n", self.log_text));
+        }
         blocks.join("\n")
     }
+}
+
+/// Returns the field of a denial's line in the text format of the log, which escapes as `Debug` does.
+fn log_text(key: &str) -> String {
+    format!("key={:?}", escape::line(key))
 }
 
 impl From<&KeyReport> for ReportView {
@@ -375,6 +386,14 @@ impl DenialView {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn log_text_has_the_escapes_of_the_log() {
+        assert_eq!(
+            ["alice", "CORP\\alice", "Jose\u{301}"].map(log_text),
+            [r#"key="alice""#, r#"key="CORP\\alice""#, r#"key="Jose\u{301}""#]
+        );
+    }
 
     #[test]
     fn largest_denied_limit_is_the_last_without_a_unit_left() {

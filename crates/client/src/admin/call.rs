@@ -290,7 +290,7 @@ impl<'a> AdminAttempts<'a> {
             Err(AttemptError::Timeout) => return Err(failures.timeout_error(address)),
             Err(AttemptError::Status(status)) => match status.code() {
                 Code::Unavailable => failures.record(address, ErrorKind::NoLeader, status_message(&status)),
-                Code::FailedPrecondition | Code::Unimplemented => {
+                Code::FailedPrecondition | Code::Unimplemented if !is_harmful(&status) => {
                     self.node_specific_error.get_or_insert(failures.refused(address, status));
                 }
                 Code::Unknown => failures.record_unknown(address, status)?,
@@ -333,6 +333,10 @@ impl AttemptError {
     fn is_stale(&self) -> bool {
         matches!(self, AttemptError::Status(status) if is_stale(status.metadata()))
     }
+}
+
+fn is_harmful(status: &Status) -> bool {
+    status.metadata().get(trailers::REASON).is_some_and(|reason| reason == trailers::HARMFUL)
 }
 
 fn is_stale(metadata: &MetadataMap) -> bool {

@@ -40,7 +40,7 @@ pub use init::{CreatedCluster, NewCluster};
 pub use keys::*;
 pub use memory::{BudgetStatus, MemoryBudget, MemoryOwner, MemoryPressure, MemoryUse, PolicyMemory, PressureState};
 pub use monitoring::{Activity, NodeActivity, NodeDiagnostics, NodeReport, NodeSetting, PolicyActivity, PolicyLabel};
-pub use nodes::NodeRemoval;
+pub use nodes::{NodeRemoval, StartedRemoval};
 pub use pin::ClusterPin;
 pub use policies::{Applied, ApplyPolicies, Change, ListPolicies, Policies, RemovePolicies};
 pub use policies::{PolicyEdit, PolicyRecord, PolicyReports, PolicyRevision};

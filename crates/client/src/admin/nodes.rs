@@ -24,6 +24,15 @@ pub struct NodeRemoval {
     pub undo: bool,
 }
 
+/// The result of [`Admin::start_node_removal`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StartedRemoval {
+    /// A node that takes over replicas although it has too little memory for them. Only the removal of a node that is down
+    /// goes ahead in that case.
+    pub short_of_memory: Option<NodeId>,
+}
+
 impl Admin {
     /// Removes a node from the cluster, and returns once the removal is committed. The node's replicas then move to
     /// other nodes in the background, provided that there are nodes to take them. When it has no replicas left, the
@@ -40,15 +49,23 @@ impl Admin {
     /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the node does not exist.
     /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if `heir` is not another member of the cluster.
     /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the node is the only one, or a Raft group would serve
-    ///   worse whichever node took its place.
+    ///   worse whichever node took its place, or the node is running and the others lack the memory for its replicas.
     pub async fn node_remove(&self, removal: NodeRemoval) -> Result<(), Error> {
+        self.start_node_removal(removal).await.map(drop)
+    }
+
+    /// Like [`node_remove`](Self::node_remove), and returns the cluster's warnings.
+    ///
+    /// # Errors
+    /// Fails like [`node_remove`](Self::node_remove).
+    pub async fn start_node_removal(&self, removal: NodeRemoval) -> Result<StartedRemoval, Error> {
         let request = v1::NodeRemoveRequest {
             node: removal.node.0,
             heir: removal.heir.map_or(0, |heir| heir.0),
             undo: removal.undo,
         };
-        self.call(Idempotency::Idempotent, request, rpc::admin::NODE_REMOVE).await?;
-        Ok(())
+        let node = self.call(Idempotency::Idempotent, request, rpc::admin::NODE_REMOVE).await?.short_of_memory;
+        Ok(StartedRemoval { short_of_memory: (node != 0).then_some(NodeId(node)) })
     }
 
     /// Shuts a node down gracefully, as SIGTERM does: it transfers its leaderships, finishes the requests in flight and

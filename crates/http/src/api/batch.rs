@@ -27,7 +27,7 @@ use super::request::read_body;
 use super::response::Response as CallResponse;
 use super::routes;
 use super::schema::{IdempotencyKey, Operation, Schema, Success, Type, required};
-use crate::metrics;
+use crate::{metrics, unserved};
 
 pub(super) const PATH: &str = "/v1/batch";
 #[cfg_attr(not(test), expect(dead_code, reason = "only the generator of the document reads it"))]
@@ -143,7 +143,9 @@ impl Batch {
             Err(problem) => return (index, problem.encode()),
         };
         let decoded = Members::of(body, "", route.body.fields()).and_then(|members| route.decode_members(members));
-        let response = self.executor.serve(&self.context, decoded).await.unwrap_or_else(Problem::encode);
+        let result = self.executor.serve(&self.context, decoded).await;
+        let response = result.unwrap_or_else(|problem| self.executor.refuse(&self.context, problem));
+        unserved::OF_SERVERS.add_response(&response, true);
         self.executor.batched_responses.record(metrics::Route::of(route.path), &response, self.started.elapsed());
         (index, response)
     }

@@ -25,6 +25,7 @@ use super::response::{
 };
 use super::{attempt, caps};
 use crate::metrics::Responses;
+use crate::unserved::{NotServed, Reason};
 
 /// Marks an answer that the cluster had stored for an earlier request with the same request ID or `Idempotency-Key`.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
@@ -72,6 +73,10 @@ pub(super) struct Executor {
     pub(super) batched_responses: Responses,
     /// Reaches the caches of the process's other clients.
     pub(super) on_stale_denials: OnceLock<ForgetDenials>,
+    /// Returns whether the node that the API runs in has the newest policies.
+    pub(super) is_up_to_date: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// Whether the cluster can tell its callers from others.
+    has_tls: bool,
 }
 
 impl Executor {
@@ -88,7 +93,24 @@ impl Executor {
             batched_calls: Arc::new(Semaphore::new(caps::BATCHED_CALLS)),
             batched_responses: Responses::default(),
             on_stale_denials: OnceLock::new(),
+            is_up_to_date: OnceLock::new(),
+            has_tls: options.trust.is_some(),
         }
+    }
+
+    /// Returns the response to a call that has failed.
+    #[cold]
+    pub(super) fn refuse(&self, context: &RequestContext, problem: Problem) -> Response {
+        let code = problem.code;
+        if matches!(code, Code::UnknownPolicy | Code::UnknownPlan) && self.is_up_to_date.get().is_some_and(|is| !is()) {
+            return problem.unconfirmed().encode();
+        }
+        let mut response = problem.encode();
+        let is_known = || context.headers().is_ok_and(|headers| self.callers.get(headers.token.as_deref()).is_some());
+        if code == Code::Malformed && (!self.has_tls || is_known()) {
+            NotServed::mark(&mut response, Reason::Invalid, "");
+        }
+        response
     }
 
     /// Executes a call, unless it is malformed or its request is refused.
@@ -274,6 +296,9 @@ impl Executor {
             Ok((decision, handle)) => {
                 let mut response = decided(responder, check, &decision, handle.as_ref());
                 attempt::confirm(headers, caller, &mut response);
+                if decision.degraded {
+                    NotServed::mark(&mut response, Reason::Unavailable, "");
+                }
                 Ok(mark_replay(response, decision.replayed))
             }
             Err(error) if error.kind() == ErrorKind::CostAboveMax => {

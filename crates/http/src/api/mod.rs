@@ -84,6 +84,11 @@ impl Api {
         let _ = self.0.on_stale_denials.set(Box::new(forget));
     }
 
+    /// Makes the API answer 503 in place of "does not exist" while `is_up_to_date` returns false.
+    pub(crate) fn follow_freshness(&self, is_up_to_date: Box<dyn Fn() -> bool + Send + Sync>) {
+        let _ = self.0.is_up_to_date.set(is_up_to_date);
+    }
+
     /// Closes the callers' clients, which settles their leases. Call it once the requests in flight have finished.
     pub async fn close(&self) {
         self.0.close().await;
@@ -94,7 +99,8 @@ impl Api {
         // Reading the body first keeps the connection usable after a refusal.
         let body = read_body(body).await?;
         let context = RequestContext::new(&parts);
-        let mut response = self.0.serve(&context, route.decode(&body)).await.unwrap_or_else(Problem::encode);
+        let result = self.0.serve(&context, route.decode(&body)).await;
+        let mut response = result.unwrap_or_else(|problem| self.0.refuse(&context, problem));
         if parts.headers.contains_key(batch::DISCOVERY) {
             response.headers_mut().insert(batch::DISCOVERY, caps::BATCH_CALLS.into());
         }

@@ -9,6 +9,7 @@ use quorate_client::{Error, ErrorKind};
 use serde::Serialize;
 
 use super::{caps, response};
+use crate::unserved::{NotServed, Reason};
 
 /// The cause of an error, which callers match on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -61,6 +62,32 @@ impl Code {
             Code::Internal => StatusCode::INTERNAL_SERVER_ERROR,
             Code::Unsupported => StatusCode::NOT_IMPLEMENTED,
             Code::Unavailable | Code::Overloaded | Code::Full => StatusCode::SERVICE_UNAVAILABLE,
+        }
+    }
+
+    fn reason(self) -> Reason {
+        match self {
+            // These errors come before the token is verified.
+            Code::Malformed
+            | Code::BodyTooLarge
+            | Code::UnsupportedMediaType
+            | Code::NotFound
+            | Code::MethodNotAllowed
+            | Code::Unauthenticated => Reason::Unauthenticated,
+            Code::IdempotencyKeyReused
+            | Code::HandleExpired
+            | Code::HandleSpent
+            | Code::StaleRevision
+            | Code::NeedsForce
+            | Code::Superseded
+            | Code::CostAboveMax => Reason::Conflict,
+            Code::InvalidHandle | Code::UnknownPlan | Code::NotApplicable | Code::Unsupported => Reason::Invalid,
+            Code::UnknownPolicy => Reason::UnknownPolicy,
+            Code::Forbidden => Reason::Forbidden,
+            Code::Internal => Reason::Internal,
+            Code::Unavailable => Reason::Unavailable,
+            Code::Overloaded => Reason::Overloaded,
+            Code::Full => Reason::TableFull,
         }
     }
 
@@ -134,11 +161,22 @@ impl Problem {
         Problem { code: self.code, detail, may_have_charged: true }
     }
 
+    /// Returns the error of a server that may lack the policy or plan only because its state is out of date.
+    pub(super) fn unconfirmed(self) -> Problem {
+        let detail = format!(
+            "this node has no contact with a majority of the control group, or lags behind it, so it may lack recent \
+             changes; retry, or ask another node (by its own state: {})",
+            self.detail
+        );
+        Problem { code: Code::Unavailable, detail, ..self }
+    }
+
     pub(super) fn encode(self) -> response::Response {
         let (status, cause) = (self.code.status(), self.cause());
         let retry_after = cause.retry_after_seconds;
-        let body = ProblemDetails::from_status_code(status).with_detail(self.detail).with_extensions(cause);
+        let body = ProblemDetails::from_status_code(status).with_detail(&self.detail).with_extensions(cause);
         let mut response = response::json(status, &body);
+        NotServed::mark(&mut response, self.code.reason(), self.detail);
         if let Some(seconds) = retry_after {
             response.headers_mut().insert(RETRY_AFTER, seconds.into());
         }

@@ -7,13 +7,13 @@
 //! a stopping server first waits a moment for one more request.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::response::{IntoResponse as _, Response};
-use http::header::{CONNECTION, RETRY_AFTER};
+use http::header::{AUTHORIZATION, CONNECTION, RETRY_AFTER};
 use http::{HeaderValue, Request, StatusCode, Version};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -28,6 +28,8 @@ use super::Server;
 use super::body::TimedBody;
 use super::listener::Stream;
 use super::resets::{Budgeted, ResetBudget};
+use super::tls::explain;
+use crate::unserved::{self, NotServed, Reason};
 use crate::{caps, metrics};
 
 /// Serves `stream` until it ends. `stopped` resolves when the server stops.
@@ -86,8 +88,10 @@ async fn secure(server: &Server, stream: Stream) -> Option<Stream> {
         Ok(Ok(stream)) => return Some(stream),
         // A load balancer's probe connects and leaves.
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => {}
-        Ok(Err(error)) => server.refused("tls", &format_args!("the TLS handshake failed: {error}")),
-        Err(_) => server.refused("tls", &"the TLS handshake timed out"),
+        Ok(Err(error)) => {
+            server.refused(Reason::of_handshake(&error), &format!("the TLS handshake failed: {}", explain(error)));
+        }
+        Err(_) => server.refused(Reason::Unauthenticated, "the TLS handshake timed out"),
     }
     None
 }
@@ -100,6 +104,10 @@ async fn respond(
 ) -> Result<Response, Infallible> {
     let (start, route) = (Instant::now(), metrics::Route::of(request.uri().path()));
     let span = server.traces.as_ref().and_then(|traces| traces.start(route, request.headers()));
+    let is_api = request.uri().path().starts_with("/v1/");
+    if is_api && let Some(from) = plaintext_token_from(&server, peer, &request) {
+        warn_of_plaintext_token(&server, from);
+    }
     let mut request = request.map(|body| TimedBody::new(body, start, Arc::clone(&server.body_budget)));
     if let Some(peer) = peer {
         request.extensions_mut().insert(Peer(peer));
@@ -113,17 +121,44 @@ async fn respond(
         // A router is always ready.
         Ok(_permit) => server.router.clone().call(request).await?,
         Err(_) => {
-            (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1")], "too many requests in flight\n").into_response()
+            let refusal = (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1")], "too many requests in flight\n");
+            let mut response = refusal.into_response();
+            NotServed::mark(&mut response, Reason::Overloaded, "");
+            response
         }
     };
     if in_flight.0.is_last_response() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     server.responses.record(route, &response, start.elapsed());
+    // A batch counts each of its calls.
+    let is_call = route != metrics::Route::BATCH && (is_api || route != metrics::Route::OTHER);
+    unserved::OF_SERVERS.add_response(&response, is_call);
     if let Some(mut span) = span {
         span.record(&response);
     }
     Ok(response)
+}
+
+/// Returns the address of another machine that has sent a token with `request`, if the server has no TLS.
+pub(super) fn plaintext_token_from<B>(
+    server: &Server,
+    peer: Option<SocketAddr>,
+    request: &Request<B>,
+) -> Option<IpAddr> {
+    let from = peer?.ip().to_canonical();
+    (server.tls.is_none() && !from.is_loopback() && request.headers().contains_key(AUTHORIZATION)).then_some(from)
+}
+
+fn warn_of_plaintext_token(server: &Server, from: IpAddr) {
+    if server.plaintext_token_log.admits_every(caps::PLAINTEXT_TOKEN_LOG_INTERVAL) {
+        tracing::warn!(
+            listener = server.name,
+            %from,
+            "a token has arrived in plaintext from another machine, so anyone on that network can read and use it; issue \
+             a certificate with `quorate cert server`, and set QUORATE_GATEWAY_TLS_CERT and QUORATE_GATEWAY_TLS_KEY"
+        );
+    }
 }
 
 /// Tracks when a connection last had a request in flight.

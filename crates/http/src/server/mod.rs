@@ -30,6 +30,7 @@ pub use self::probes::{IsReady, probes};
 pub use self::resets::ResetBudget;
 pub use self::tls::{Acceptor, TlsFiles};
 use crate::throttle::Throttle;
+use crate::unserved::{self, Reason};
 use crate::{caps, metrics};
 
 /// A source of spans.
@@ -63,6 +64,7 @@ pub struct Server {
     /// Whether a connection beyond the limit replaces the oldest one, instead of being closed.
     evicts_oldest: bool,
     log: Throttle,
+    plaintext_token_log: Throttle,
 }
 
 impl Server {
@@ -83,6 +85,7 @@ impl Server {
             body_budget: Arc::new(Semaphore::new(caps::UNFINISHED_BODY_BYTES)),
             evicts_oldest: false,
             log: Throttle::default(),
+            plaintext_token_log: Throttle::default(),
         }
     }
 
@@ -125,7 +128,8 @@ impl Server {
                 Some(_) = connections.join_next() => metrics::connections_changed(server.name, -1),
                 accepted = listener.accept() => match accepted {
                     Ok(_) if !server.evicts_oldest && connections.len() >= server.max_connections => {
-                        server.refused("limit", &format_args!("all {} connections are in use", server.max_connections));
+                        let cause = format!("all {} connections are in use", server.max_connections);
+                        server.refused(Reason::ConnectionLimit, &cause);
                     }
                     Ok((stream, peer)) => {
                         let task = connections.spawn(admit(stream, peer));
@@ -137,6 +141,9 @@ impl Server {
                         }
                     }
                     Err(error) => {
+                        if let Some(reason) = Reason::of_accept(&error) {
+                            unserved::OF_SERVERS.add(reason, 1, &error.to_string());
+                        }
                         if server.log.admits() {
                             tracing::warn!(listener = server.name, %error, "cannot accept a connection");
                         }
@@ -157,8 +164,9 @@ impl Server {
         }
     }
 
-    fn refused(&self, reason: &'static str, cause: &dyn std::fmt::Display) {
-        metrics::connection_refused(self.name, reason);
+    fn refused(&self, reason: Reason, cause: &str) {
+        metrics::connection_refused(self.name, if reason == Reason::ConnectionLimit { "limit" } else { "tls" });
+        unserved::OF_SERVERS.add(reason, 1, cause);
         if self.log.admits() {
             tracing::warn!(listener = self.name, "refused a connection: {cause}");
         }

@@ -216,3 +216,18 @@ async fn certificate_is_reloaded_and_a_wrong_key_is_named() {
     let error = Acceptor::load("tls", files).await.err().unwrap().to_string();
     assert!(error.contains("server.key does not match the first certificate in "), "{error}");
 }
+
+#[test]
+fn only_a_token_from_another_machine_counts_as_exposed() {
+    let server = Server::new("http", Router::new(), 1);
+    let is_exposed = |peer: &str, header: &str| {
+        let request = http::Request::builder().header(header, "Bearer secret").body(()).unwrap();
+        connection::plaintext_token_from(&server, peer.parse().ok(), &request).is_some()
+    };
+    assert!(is_exposed("192.0.2.7:1", "authorization"));
+    assert!(!is_exposed("192.0.2.7:1", "cookie"));
+    assert_eq!(
+        ["127.0.0.1:1", "[::ffff:127.0.0.1]:1", "a socket"].map(|peer| is_exposed(peer, "authorization")),
+        [false; 3]
+    );
+}

@@ -33,7 +33,7 @@ pub struct TlsFiles {
 }
 
 /// Puts the reason why a certificate is invalid into plain words.
-fn explain(error: io::Error) -> io::Error {
+pub(super) fn explain(error: io::Error) -> io::Error {
     let explained = HandshakeError::from_server_io(&error);
     if explained.cause() == Cause::BadCertificate { io::Error::other(explained) } else { error }
 }
@@ -68,7 +68,7 @@ impl Acceptor {
                 (Arc::new(config), None)
             }
         };
-        let stream = TlsAcceptor::from(config).accept(stream).await.map_err(explain)?;
+        let stream = TlsAcceptor::from(config).accept(stream).await?;
         if let Some(name) = client_name {
             let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             let leaf = leaf.ok_or(rustls::Error::NoCertificatesPresented).and_then(ParsedCertificate::try_from);

@@ -20,9 +20,9 @@ use crate::control::{ControlState, Token};
 use crate::mutex::locked;
 
 const TOKEN_EXPIRING: &str = "token_expiring";
-const CREDENTIALS_REFUSED: &str = "credentials_refused";
+pub(crate) const CREDENTIALS_REFUSED: &str = "credentials_refused";
 /// The principal of advice that is about several.
-const SEVERAL: &str = "*";
+pub(crate) const SEVERAL_PRINCIPALS: &str = "*";
 
 /// The reason why a known caller is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -219,7 +219,7 @@ fn bounded(mut advice: impl Iterator<Item = NodeProblem>, code: &str, more: &str
     let mut listed = Vec::from_iter(advice.by_ref().take(caps::ADVISED_PRINCIPALS));
     let rest = advice.count();
     if rest > 0 {
-        listed.push(about(SEVERAL, NodeProblem::new(code, format!("{rest} {more}"), remedy)));
+        listed.push(about(SEVERAL_PRINCIPALS, NodeProblem::new(code, format!("{rest} {more}"), remedy)));
     }
     listed
 }

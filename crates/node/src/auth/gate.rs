@@ -10,6 +10,7 @@ use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{Extensions, HeaderMap, Request, Response};
 use quorate_core::Stamp;
+use quorate_http::unserved::Reason;
 use quorate_proto::v1::security_status::Mode;
 use quorate_proto::{ANONYMOUS, NODE, v1};
 use quorate_tls::KeyFingerprint;
@@ -33,6 +34,7 @@ use crate::metrics::AccessCounts;
 use crate::mutex::locked;
 use crate::server::authorizer::Authorizer;
 use crate::server::connections::Caller;
+use crate::server::counted::refuse;
 
 const NO_CREDENTIALS: &str = "no credentials: this node requires authentication; give a token (QUORATE_TOKEN), or a \
     client certificate (QUORATE_TLS_CERT and QUORATE_TLS_KEY)";
@@ -196,29 +198,33 @@ impl Gate {
     }
 
     /// Authenticates the caller and applies the rules. A token that was just created may need a moment to arrive.
-    async fn admit(&self, call: &Parts) -> Result<Option<Principal>, Status> {
+    async fn admit(&self, call: &Parts) -> Result<Option<Principal>, (Reason, Status)> {
         let mut deadline = None;
         let principal = loop {
             match self.authenticate(&call.headers, &call.extensions) {
                 Ok(principal) => break principal,
-                Err(Failure::Final(status)) => return Err(status),
+                // A node that cannot verify a token does not know whether the caller is a stranger.
+                Err(Failure::Final(status)) => return Err((Reason::Unauthenticated, status)),
                 Err(Failure::Ended(principal, cause, status)) => {
                     self.context.callers.note_refusal(principal, cause, address(&call.extensions));
-                    return Err(status);
+                    return Err((Reason::CredentialsEnded, status));
                 }
                 Err(Failure::Behind) => {}
             }
             let now = Instant::now();
             if now >= *deadline.get_or_insert(now + caps::CATCH_UP_TIMEOUT) {
-                return Err(Status::unavailable(BEHIND));
+                return Err((Reason::Unavailable, Status::unavailable(BEHIND)));
             }
             sleep(caps::CATCH_UP_INTERVAL).await;
         };
         if let Some(principal) = &principal
             && let Err(refusal) = principal.permit_call(call.uri.path())
         {
+            if is_discovery(call) {
+                return Err((Reason::Redirect, refusal));
+            }
             self.context.note_forbidden(principal, Cause::Role, address(&call.extensions));
-            return Err(refusal);
+            return Err((Reason::Forbidden, refusal));
         }
         Ok(principal)
     }
@@ -259,9 +265,11 @@ impl Gate {
         let (mut call, body) = request.into_parts();
         let principal = match self.admit(&call).await {
             Ok(principal) => principal,
-            Err(refusal) => {
-                self.note_refusal(&call, &refusal);
-                return refusal.into_http();
+            Err((reason, refusal)) => {
+                if reason != Reason::Redirect {
+                    self.note_refusal(&call, &refusal);
+                }
+                return refuse(reason, refusal);
             }
         };
         call.headers.remove(AUTHORIZATION);
@@ -291,6 +299,12 @@ impl Gate {
         let principal = Some(Principal::of_certificate(identity));
         Access::from(Admitted { context: Arc::clone(&self.context), principal, address: None, certificate: None })
     }
+}
+
+/// Returns whether a client only asks for the nodes' addresses, as a gateway does with any caller's token. Its calls go on
+/// without them. A client that needs the topology sets no timeout.
+fn is_discovery(call: &Parts) -> bool {
+    call.uri.path() == "/quorate.v1.Topology/Watch" && call.headers.contains_key("grpc-timeout")
 }
 
 fn certificate_key(extensions: &Extensions) -> Option<KeyFingerprint> {

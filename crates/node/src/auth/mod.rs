@@ -31,6 +31,7 @@ mod sessions;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::advice::{CREDENTIALS_REFUSED, SEVERAL_PRINCIPALS};
 pub(crate) use crate::control::scope::Scope;
 pub(crate) use access::Access;
 pub(crate) use audit::{Action, block_detail, give_back_detail, log_entry, reset_detail};

@@ -37,3 +37,10 @@ pub(crate) const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 pub(crate) const FORWARD_STALL_TIMEOUT: Duration = Duration::from_millis(200);
 /// Interval at which such a call asks this node's own replica.
 pub(crate) const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Number of a follower's latest acknowledgments of entries from which its leader judges its speed.
+pub(crate) const ACKNOWLEDGMENT_SAMPLES: usize = 8;
+/// Time for which such an acknowledgment counts.
+pub(crate) const ACKNOWLEDGMENT_TTL: quorate_core::Micros = quorate_core::Micros(10_000_000);
+/// A follower that has acknowledged no entry for this long is as slow as that wait.
+pub(crate) const ACKNOWLEDGMENT_STALL: quorate_core::Micros = quorate_core::Micros(2_000_000);

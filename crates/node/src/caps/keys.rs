@@ -52,6 +52,8 @@ pub(crate) const DENIAL_LOG_KEY_BYTES: usize = 128;
 pub(crate) const DENIAL_LOG_KEY_LINES: u8 = 5;
 /// Interval for which a key's logged runs are counted.
 pub(crate) const DENIAL_LOG_KEY_INTERVAL: Micros = Micros(60_000_000);
+/// Interval at which a run of denials that goes on is logged again.
+pub(crate) const DENIAL_LOG_REPEAT_INTERVAL: Micros = Micros(3_600_000_000);
 /// Time after a denial's wait at which its run ends. Another node or a lease may have granted the key meanwhile.
 pub(crate) const DENIAL_RUN_GAP: Micros = Micros(60_000_000);
 /// Interval between the log lines that count omitted runs.

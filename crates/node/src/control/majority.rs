@@ -5,13 +5,16 @@
 //!
 //! The present is judged by who responds, and the future only by who can be relied on. So two nodes that are drained at
 //! once cannot excuse each other, while a step that changes nothing for callers always passes.
+//!
+//! The evidence is each leader's report on who acknowledges its entries and how fast, and each node's on its links and its
+//! disk. A node's own estimate of its speed counts only if the leader has none, as in an idle group.
 
 use std::collections::BTreeSet;
 
 use quorate_core::{GroupId, NodeId};
 use quorate_proto::v1;
 
-use super::placement::repair::is_down;
+use super::placement::repair::{DISK_FULL, DISK_NEARLY_FULL, is_down};
 use crate::fitness::DELAYS_COMMITS;
 
 /// The service that a group's callers get.
@@ -38,6 +41,13 @@ pub(crate) enum Harm {
          health`, and repair it first"
     )]
     SickNode(NodeId),
+    #[error("would depend on {0}, whose disk is nearly full; free space there first")]
+    FullDisk(NodeId),
+    #[error(
+        "may be left without a quorum: it has a leader, but this node gets no report from a majority; send the command \
+         to another node"
+    )]
+    NoEvidence,
 }
 
 /// One group, as the cluster's status shows it.
@@ -45,12 +55,19 @@ pub(crate) enum Harm {
 pub(crate) struct Majority<'a> {
     nodes: &'a [v1::NodeStatus],
     group: &'a v1::ShardStatus,
+    /// Whether only the present leader matters. A follower that acknowledges its entries then serves, even if it could not
+    /// follow another, or lead.
+    keeps_leader: bool,
 }
 
 impl<'a> Majority<'a> {
     /// Returns the control group and the shards.
     pub(crate) fn of_all(status: &'a v1::ClusterStatusResponse) -> impl Iterator<Item = Majority<'a>> {
-        status.control.iter().chain(&status.shards).map(|group| Majority { nodes: &status.nodes, group })
+        status.control.iter().chain(&status.shards).map(|group| Majority {
+            nodes: &status.nodes,
+            group,
+            keeps_leader: false,
+        })
     }
 
     /// Returns the groups that have a replica on `node`.
@@ -101,6 +118,9 @@ impl<'a> Majority<'a> {
     }
 
     fn ensure_no_worse(self, sets: &[BTreeSet<NodeId>], gone: Option<NodeId>) -> Result<(), Harm> {
+        if self.lacks_evidence() {
+            return Err(Harm::NoEvidence);
+        }
         let future = self.future(sets, gone);
         // Checks do not wait for the control group, so its speed does not matter.
         let needed = if self.id() == GroupId::CONTROL { self.present().min(Service::Slow) } else { self.present() };
@@ -110,7 +130,7 @@ impl<'a> Majority<'a> {
             return Err(Harm::SickNode(sick));
         }
         if future >= needed {
-            return Ok(());
+            return self.ensure_disks_last(sets, gone);
         }
         let left = || sets.iter().flatten().copied().filter(|node| self.stays(*node, gone));
         let harm = match future {
@@ -122,9 +142,50 @@ impl<'a> Majority<'a> {
         Err(harm.unwrap_or(Harm::TooFew))
     }
 
+    /// Returns whether the reports show no quorum, although a replica follows a leader whose report is missing.
+    pub(crate) fn lacks_evidence(self) -> bool {
+        if quorate_core::planted!(MajorityTrustsBlindNode) {
+            return false;
+        }
+        let is_silent = |node: u64| self.node(NodeId(node)).is_none_or(|status| !status.reachable);
+        let follows_silent = |replica: &v1::ReplicaStatus| replica.follows_leader && is_silent(replica.leader);
+        self.present() == Service::None && self.group.replicas.iter().any(follows_silent)
+    }
+
+    /// Fails if every future quorum includes more nodes whose disks are nearly full than a present one does. Such a node
+    /// acknowledges entries until its log has used up the file that it has preallocated.
+    fn ensure_disks_last(self, sets: &[BTreeSet<NodeId>], gone: Option<NodeId>) -> Result<(), Harm> {
+        if quorate_core::planted!(MajorityIgnoresFullDisks) {
+            return Ok(());
+        }
+        let stays = |node: NodeId| self.stays(node, gone);
+        let Some(full) = sets.iter().flatten().copied().find(|node| stays(*node) && self.is_nearly_full(*node)) else {
+            return Ok(());
+        };
+        let present =
+            Majority { keeps_leader: true, ..self }.full_disks_needed(&self.voter_sets(), |node| self.is_up(node));
+        let is_worse =
+            present.zip(self.full_disks_needed(sets, stays)).is_some_and(|(present, future)| future > present);
+        if is_worse { Err(Harm::FullDisk(full)) } else { Ok(()) }
+    }
+
+    /// Returns the fewest nodes with a nearly full disk in any quorum of the nodes that `count`, or `None` if there is none.
+    fn full_disks_needed(self, sets: &[BTreeSet<NodeId>], counts: impl Fn(NodeId) -> bool) -> Option<usize> {
+        let needed_by = |leader: NodeId| {
+            let follows = |node: NodeId| counts(node) && self.are_linked(leader, node);
+            let missing = |set: &BTreeSet<NodeId>| {
+                let with_space = set.iter().filter(|node| follows(**node) && !self.is_nearly_full(**node));
+                (set.len() / 2 + 1).saturating_sub(with_space.count())
+            };
+            let needed = sets.iter().map(missing).max()?.max(self.is_nearly_full(leader).into());
+            self.has_count(sets, follows).then_some(needed)
+        };
+        sets.iter().flatten().copied().filter(|node| counts(*node)).filter_map(needed_by).min()
+    }
+
     fn present(self) -> Service {
-        let sets = self.voter_sets();
-        if self.has_quorum(&sets, |node| self.is_up(node) && !self.is_sick(node)) {
+        let (sets, now) = (self.voter_sets(), Majority { keeps_leader: true, ..self });
+        if now.has_quorum(&sets, |node| now.is_up(node) && !now.is_sick(node)) {
             Service::Full
         } else if self.has_count(&sets, |node| self.is_up(node)) {
             // A link that counts as broken may only be lossy.
@@ -165,7 +226,7 @@ impl<'a> Majority<'a> {
     /// Returns whether `node` responds and can store entries. A future voter need not have its replica yet.
     fn is_up(self, node: NodeId) -> bool {
         let has_failed = self.replica(node).is_some_and(|replica| replica.voter && !replica.problem.is_empty());
-        !has_failed && self.node(node).is_some_and(|status| !is_down(status))
+        !has_failed && !self.warns(node, &[DISK_FULL]) && self.node(node).is_some_and(|status| !is_down(status))
     }
 
     fn stays(self, node: NodeId, gone: Option<NodeId>) -> bool {
@@ -186,8 +247,23 @@ impl<'a> Majority<'a> {
         }
         let Some(status) = self.node(node) else { return false };
         let deadline_us = self.nodes.iter().map(|node| node.deadline_us).filter(|us| *us > 0).min();
-        deadline_us.is_some_and(|deadline_us| status.sync_us.saturating_add(status.round_trip_us) > deadline_us)
-            || status.warning_details.iter().any(|warning| DELAYS_COMMITS.contains(&&*warning.code))
+        let is_late = |latency_us: u64| deadline_us.is_some_and(|deadline_us| latency_us > deadline_us);
+        // All followers seem slow to a leader that is slow itself.
+        let leader =
+            self.leading_replica().filter(|leader| leader.node != node.0 && !self.is_sick(NodeId(leader.node)));
+        let measured = leader.and_then(|leader| leader.acknowledgments.iter().find(|follower| follower.node == node.0));
+        let estimate_us = status.sync_us.saturating_add(status.round_trip_us);
+        let has_symptom = self.warns(node, &DELAYS_COMMITS) && !(self.keeps_leader && measured.is_some());
+        has_symptom || is_late(measured.map_or(estimate_us, |follower| follower.latency_us))
+    }
+
+    fn is_nearly_full(self, node: NodeId) -> bool {
+        self.warns(node, &[DISK_NEARLY_FULL])
+    }
+
+    fn warns(self, node: NodeId, codes: &[&str]) -> bool {
+        self.node(node)
+            .is_some_and(|status| status.warning_details.iter().any(|warning| codes.contains(&&*warning.code)))
     }
 
     fn are_linked(self, a: NodeId, b: NodeId) -> bool {
@@ -195,7 +271,8 @@ impl<'a> Majority<'a> {
             return true;
         }
         let reports = |from, to: NodeId| self.node(from).is_some_and(|status| status.broken_links.contains(&to.0));
-        !reports(a, b) && !reports(b, a)
+        let leads_b = self.leading_replica().is_some_and(|leader| leader.node == a.0 && !leader.lagging.contains(&b.0));
+        (self.keeps_leader && leads_b && !reports(a, b)) || (!reports(a, b) && !reports(b, a))
     }
 
     fn node(self, node: NodeId) -> Option<&'a v1::NodeStatus> {
@@ -235,6 +312,13 @@ mod tests {
                 ("lags", _) => shard.replicas[0].lagging.push(node.id),
                 ("failed", _) => shard.replicas[node.id as usize - 1].problem = "it has stopped".into(),
                 ("syncs slowly", _) => node.sync_us = 60_000,
+                ("acknowledges late", _) => {
+                    shard.replicas[0].acknowledgments.push(v1::Acknowledgment { node: node.id, latency_us: 60_000 })
+                }
+                ("follows", _) => {
+                    let replica = &mut shard.replicas[node.id as usize - 1];
+                    (replica.leader, replica.follows_leader) = (1, true);
+                }
                 ("is far", _) => node.round_trip_us = 60_000,
                 (_, Some(peer)) => node.broken_links.push(peer.parse().unwrap()),
                 (code, None) => node.warning_details.push(v1::NodeProblem::new(code, "", "")),
@@ -247,8 +331,17 @@ mod tests {
     fn node_can_stop_unless_callers_would_be_served_worse() {
         let link = Err(Harm::BrokenLink(NodeId(1), NodeId(2)));
         let sick = Err(Harm::SickNode(NodeId(2)));
+        let link_2_3 = Err(Harm::BrokenLink(NodeId(2), NodeId(3)));
+        let full = |node| Err(Harm::FullDisk(NodeId(node)));
         for (faults, expected) in [
             ("", [OK, OK, OK]),
+            ("2 acknowledges late", [sick, OK, sick]),
+            ("2 disk_nearly_full", [full(2), OK, full(2)]),
+            ("2 disk_nearly_full, 3 disk_nearly_full", [full(2), OK, OK]),
+            ("1 disk_nearly_full, 2 disk_nearly_full, 3 disk_nearly_full", [OK; 3]),
+            ("2 cannot reach 1, 2 cannot reach 3, 3 syncs slowly", [link_2_3, Err(Harm::SickNode(NodeId(3))), link]),
+            ("2 disk_full", [TOO_FEW, OK, TOO_FEW]),
+            ("1 down, 3 down, 2 follows", [Err(Harm::NoEvidence); 3]),
             ("2 down", [TOO_FEW, OK, TOO_FEW]),
             ("2 lags", [TOO_FEW, OK, TOO_FEW]),
             ("2 failed", [TOO_FEW, OK, TOO_FEW]),

@@ -37,7 +37,7 @@ pub(crate) use self::measurements::{met_by, shortest_us};
 use self::probation::Probation;
 pub(crate) use self::ranking::{Condition, Rank, Ranking, Verdict};
 use self::symptom::Symptom;
-pub(crate) use self::symptom::{DELAYS_COMMITS, DISTANT, LINK_DOWN};
+pub(crate) use self::symptom::{DELAYS_COMMITS, DISTANT, LINK_DOWN, broken_links_in};
 use self::window::Window;
 use crate::caps;
 

@@ -1,6 +1,8 @@
 //! Writes denials to the process's log: a sample without keys, or the start of each key's *run* of denials.
 //!
-//! A run ends when the key is granted, or has not been denied for [`caps::DENIAL_RUN_GAP`] after its wait was over.
+//! A run ends when the key is granted, or has not been denied for [`caps::DENIAL_RUN_GAP`] after its wait was over. A
+//! denial with another reason or a much longer wait starts a new one. A long run is logged again at intervals, so that a
+//! search of any day finds it.
 //!
 //! Invariants:
 //!
@@ -25,7 +27,11 @@ pub(super) struct Run {
     /// The time at which the run ends unless the key is denied again, or `None` after a grant.
     ends: Option<Monotonic>,
     is_shadow: bool,
-    is_logged: bool,
+    reason: Option<DenialReason>,
+    /// The wait of the first denial.
+    wait: Micros,
+    /// The time of the run's latest line.
+    logged_at: Option<Monotonic>,
     /// The start of the key's current [`caps::DENIAL_LOG_KEY_INTERVAL`], and its lines since then.
     interval: Monotonic,
     lines: u8,
@@ -38,11 +44,15 @@ impl Run {
 
     /// Adds a denial, and returns whether it starts a new run.
     fn extend(&mut self, answer: &LimitAnswer, now: Monotonic) -> bool {
-        let is_new = self.ends.is_none_or(|ends| now >= ends) || self.is_shadow != answer.shadow;
-        let wait = answer.retry_after.unwrap_or(Micros(0));
+        let (wait, reason) = (answer.retry_after.unwrap_or(Micros(0)), answer.reason());
+        let is_much_longer = wait.0 > self.wait.0.saturating_mul(2).saturating_add(caps::DENIAL_RUN_GAP.0);
+        let has_changed = is_much_longer || (self.is_shadow, self.reason) != (answer.shadow, reason);
+        let is_new = has_changed || self.ends.is_none_or(|ends| now >= ends);
         self.ends = Some(Monotonic(now.0.saturating_add(wait.0).saturating_add(caps::DENIAL_RUN_GAP.0)));
-        self.is_shadow = answer.shadow;
-        self.is_logged &= !is_new;
+        (self.is_shadow, self.reason) = (answer.shadow, reason);
+        if is_new {
+            (self.wait, self.logged_at) = (wait, None);
+        }
         if self.lines == 0 || now.since(self.interval) >= caps::DENIAL_LOG_KEY_INTERVAL {
             (self.interval, self.lines) = (now, 0);
         }
@@ -80,11 +90,11 @@ impl DenialLog {
         }
     }
 
-    /// Adds a denial to the `run` of its key, and logs it if the run has no line yet.
+    /// Adds a denial to the `run` of its key, and logs it if the run has no recent line.
     pub(super) fn record(&mut self, run: &mut Run, sighting: &Sighting<'_>, now: Monotonic, policies: &PolicyDefs) {
         let answer = sighting.answer;
         let is_new = run.extend(answer, now);
-        if run.is_logged {
+        if run.logged_at.is_some_and(|at| now.since(at) < caps::DENIAL_LOG_REPEAT_INTERVAL) {
             return;
         }
         if let Some(key) = sighting.key
@@ -97,8 +107,10 @@ impl DenialLog {
             *self.lines.entry(answer.policy).or_default() += lines;
             self.all_lines += lines;
             run.lines += 1;
-            run.is_logged = true;
-            write(answer, policies, Some(&key), !is_new, "the start of a run of denials");
+            match run.logged_at.replace(now) {
+                None => write(answer, policies, Some(&key), !is_new, "the start of a run of denials"),
+                Some(_) => write(answer, policies, Some(&key), false, "a run of denials goes on"),
+            }
         } else if is_new {
             *self.unreported.entry(answer.policy).or_default() += 1;
             self.omissions += 1;

@@ -286,6 +286,19 @@ fn lockout_is_one_run_until_its_wait_is_over_but_a_shadow_denial_is_another() {
 }
 
 #[test]
+fn longer_wait_starts_a_run_and_a_long_run_is_logged_every_hour() {
+    let hot_keys = logging_tracker(1);
+    let lines = |seconds: i64, wait_seconds: i64| {
+        let answer = LimitAnswer { retry_after: Some(Micros(wait_seconds * SECOND)), ..answer(1, 0, false) };
+        let sighting = Sighting { hash: 7, key: Some(b"alice"), answer: &answer, stamp: Stamp(seconds) };
+        logged(|| hot_keys.count(Monotonic(seconds * SECOND), |counter| counter.add(&sighting))).concat()
+    };
+    assert!(lines(0, 5).contains("the start of a run") && lines(1, 9).is_empty());
+    assert!(lines(2, 1_000_000).contains("the start of a run") && lines(3_000, 997_002).is_empty());
+    assert!(lines(4_000, 996_002).contains("a run of denials goes on") && lines(5_000, 995_002).is_empty());
+}
+
+#[test]
 fn flood_of_denials_is_bounded_and_counted_and_leaves_lines_for_other_policies() {
     let hot_keys = logging_tracker(3);
     let deny = |us, policy, keys: std::ops::Range<u32>| {

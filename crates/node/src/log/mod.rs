@@ -131,6 +131,7 @@ impl Log {
             rounds: Rounds::default(),
             queue_capacity: Semaphore::new(settings.queue_bytes),
             is_out_of_space: AtomicBool::new(false),
+            waits_for_space: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             counters: Counters::default(),
             failed: watch::Sender::new(None),
@@ -212,6 +213,11 @@ impl Log {
     /// Returns true if the writer has waited so long for one disk operation that it may never complete.
     pub(crate) fn is_hung(&self) -> bool {
         locked(&self.0.0.counters.waiting).is_some_and(|waiting| waiting.since.elapsed() >= caps::HUNG_SYNC_THRESHOLD)
+    }
+
+    /// Returns true while appends wait for disk space.
+    pub(crate) fn waits_for_space(&self) -> bool {
+        self.0.0.waits_for_space.load(Ordering::Relaxed)
     }
 
     /// Queues a sync whose only purpose is to measure the disk, unless the log has failed or is closed.

@@ -46,6 +46,8 @@ pub(crate) struct Shared {
     pub(super) queue_capacity: Semaphore,
     /// True if the last attempt to preallocate a segment failed because the disk was full.
     pub(super) is_out_of_space: AtomicBool,
+    /// True while the writer, and so every append, waits for disk space.
+    pub(super) waits_for_space: AtomicBool,
     /// Set during shutdown: a full disk fails the log instead of stalling it.
     pub(super) is_stopping: AtomicBool,
     pub(super) counters: Counters,

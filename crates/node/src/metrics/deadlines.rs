@@ -79,6 +79,10 @@ impl DeadlineWindow {
         }
     }
 
+    pub(super) fn forget_misses(&mut self) {
+        self.0.iter_mut().for_each(|slice| slice.missed = 0);
+    }
+
     fn slices(&self, now: Monotonic) -> impl DoubleEndedIterator<Item = &Slice> + Clone {
         self.0.iter().filter(move |slice| slice.second > second_of(now) - caps::DEADLINE_WINDOW_SECONDS)
     }

@@ -14,6 +14,7 @@ use quorate_core::{Answer, CommandList, CommandResult, Micros, PolicyId, PolicyS
 
 use super::deadlines::{DeadlineWindow, Misses, Outcome};
 use super::per_policy::PerPolicy;
+use crate::caps;
 use crate::clock::{Clock, Monotonic};
 use crate::mutex::locked;
 
@@ -83,6 +84,11 @@ impl DecisionLatency {
         locked(&self.counts).2.lasting_misses(self.clock.monotonic())
     }
 
+    /// Forgets the misses so far, because an outage explains them.
+    pub(crate) fn forget_misses(&self) {
+        locked(&self.counts).2.forget_misses();
+    }
+
     /// Returns the deadline that recent callers usually had.
     pub(crate) fn usual_deadline(&self) -> Option<Duration> {
         locked(&self.counts).2.usual_deadline(self.clock.monotonic())
@@ -116,7 +122,7 @@ impl DecisionTimer {
         let Some((commands, deadline)) = self.callers else { return };
         let now = self.latency.clock.monotonic();
         let elapsed = Duration::from_micros(now.since(self.arrived).0.unsigned_abs());
-        if is_shed || deadline.is_none_or(|deadline| elapsed > deadline) {
+        if is_shed || elapsed > deadline.unwrap_or(caps::ASSUMED_DEADLINE) {
             let latency = (!is_shed).then_some(elapsed);
             locked(&self.latency.counts).2.record(Outcome { commands, deadline, latency }, now);
         }

@@ -25,6 +25,7 @@ mod render;
 mod security;
 #[cfg(test)]
 mod tests;
+mod unserved;
 
 pub(crate) use activity::activity;
 pub use compat::*;
@@ -38,3 +39,4 @@ pub(crate) use process::ProcessReading;
 pub(crate) use render::page;
 pub use render::{MemberReading, Reading, text, text_with};
 pub use security::{AccessCounts, SecurityReading};
+pub(crate) use unserved::{reason_of_error, reason_of_status};

@@ -15,14 +15,15 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::{Registry, Unit};
 use quorate_core::PolicySet;
+use quorate_http::unserved::Unserved;
 use quorate_proto::v1::{self, ErrorCode};
 
 use super::counters::{DurationHistogram, OPERATIONS, OUTCOMES, SLICE_OUTCOMES, ShardMetrics};
 use super::escrow::EscrowMetrics;
 use super::latency::TotalLatency;
-use super::memory;
 use super::process::ProcessReading;
 use super::security::{self, SecurityReading};
+use super::{memory, unserved};
 use crate::clock::Wall;
 use crate::disk::Space;
 use crate::fitness::DISTANT;
@@ -69,10 +70,11 @@ pub fn text(started_at: Wall, node: Option<&Reading>) -> String {
 /// Never, because writing to a `String` cannot fail.
 pub fn text_with(started_at: Wall, node: Option<&Reading>, security: &SecurityReading) -> String {
     let process = ProcessReading::now(crate::memory::available_bytes());
-    page(started_at, node, security, &Totals::default(), TotalLatency::default(), process)
+    page(started_at, node, security, &Totals::default(), TotalLatency::default(), process, &[])
 }
 
-/// Like [`text_with`], with the memory of each owner, the node's decision latencies and its resource use.
+/// Like [`text_with`], with the memory of each owner, the node's decision latencies, its resource use, and the
+/// unserved calls of its `ports`.
 pub(crate) fn page(
     started_at: Wall,
     node: Option<&Reading>,
@@ -80,6 +82,7 @@ pub(crate) fn page(
     totals: &Totals,
     latency: TotalLatency,
     process: ProcessReading,
+    ports: &[(&str, &Unserved)],
 ) -> String {
     let mut registry = Registry::with_prefix("quorate");
     registry.register("build", "Release of the running node", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
@@ -102,6 +105,7 @@ pub(crate) fn page(
             "Checks and other commands answered with an error, by reason; each attempt counts",
             Series(refusals.collect()),
         );
+        unserved::register(&mut registry, ports);
     }
     security::register(&mut registry, security);
     if let Some(member) = member {

@@ -401,7 +401,8 @@ fn decisions_are_timed_once_in_total_and_once_for_each_policy() {
         "quorate_decision_seconds_sum 11.000051",
         "quorate_memory_limit_bytes 77",
     ];
-    let text = page(Wall(0), Some(&reading), &security, &Default::default(), latency.total(), ProcessReading::now(77));
+    let text =
+        page(Wall(0), Some(&reading), &security, &Default::default(), latency.total(), ProcessReading::now(77), &[]);
     assert_has_lines(&text, &expected);
 }
 

@@ -37,7 +37,7 @@ impl Node {
     /// Adds to a member's `status` the advice that needs more than the member's own state.
     pub(super) fn add_advice(&self, status: &mut v1::NodeStatus) {
         let others = [
-            self.advice_on_deadlines(),
+            self.advice_on_deadlines(status),
             self.advice_on_repair(),
             self.advice_on_shortage(),
             self.advice_on_leader_zone(),
@@ -47,6 +47,10 @@ impl Node {
             status.advice_details.push(advice);
         }
         self.report_security(status);
+        for advice in self.advice_on_unserved(status) {
+            status.advice.push(advice.to_string());
+            status.advice_details.push(advice);
+        }
     }
 }
 

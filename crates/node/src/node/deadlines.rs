@@ -2,16 +2,35 @@
 //!
 //! Fitness compares a node with its peers, so it says nothing if all are slow. This compares the same measurements with
 //! the callers' deadlines. The result is advice: it moves no leader, and leaves health's exit code alone.
+//!
+//! A cause is named only if a measurement shows it. A node with a shard that lacks its majority names none.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_proto::v1::{NodeProblem, Observations};
+use quorate_proto::v1::{NodeProblem, NodeStatus, Observations, ReplicaStatus};
 
 use super::Node;
 use crate::caps;
 use crate::fitness::{met_by, shortest_us};
 use crate::metrics::Misses;
+
+const CAUSE_UNKNOWN: &str = "deadlines_missed_unknown";
+
+/// Returns whether `advice` names the cause of missed deadlines.
+pub(super) fn names_cause(advice: &NodeProblem) -> bool {
+    advice.code.starts_with("deadlines_missed_") && advice.code != CAUSE_UNKNOWN
+}
+
+/// Returns whether the node with `status` knows no leader of a shard, or reaches no majority of its voters.
+fn lacks_majority(status: &NodeStatus) -> bool {
+    let is_lost = |replica: &ReplicaStatus| {
+        let reached = |nodes: &[u64]| nodes.iter().filter(|node| !status.broken_links.contains(node)).count();
+        let has_majority = replica.voters.iter().all(|set| reached(&set.nodes) * 2 > set.nodes.len());
+        replica.leader == 0 || !has_majority
+    };
+    status.replicas.iter().filter(|replica| replica.shard != 0 && replica.voter).any(is_lost)
+}
 
 /// The delays that a commit of this node meets.
 #[derive(Clone, Copy, Debug, Default)]
@@ -33,6 +52,7 @@ enum Cause {
     /// The network between the callers and this node, or the callers themselves.
     Callers,
     Load,
+    Unknown,
 }
 
 /// Returns the value that a majority of the nodes does not exceed.
@@ -58,7 +78,7 @@ impl Delays {
         }
     }
 
-    /// Returns the largest part of the callers' wait. If no part explains this node's latency, checks wait in its queues.
+    /// Returns the largest part of the callers' wait.
     fn cause(&self, misses: Misses) -> Cause {
         if quorate_core::planted!(CauseIgnoresDisks) && !self.sync.is_zero() {
             return Delays { sync: Duration::ZERO, ..*self }.cause(misses);
@@ -82,11 +102,18 @@ impl Delays {
         let network = self.round_trip.saturating_sub(cpu);
         let parts = [(2 * self.sync, Cause::Disk), (2 * network, Cause::Network), (cpu, Cause::Cpu)];
         let largest = parts.into_iter().max_by_key(|(delay, _)| *delay);
-        largest.filter(|(delay, _)| is_long(*delay)).map_or(Cause::Load, |(_, cause)| cause)
+        largest.filter(|(delay, _)| is_long(*delay)).map_or(Cause::Unknown, |(_, cause)| cause)
     }
 
     fn advice(&self, misses: Misses) -> NodeProblem {
+        let ms = misses.deadline.as_micros().div_ceil(1_000);
+        let symptom = format!("its callers keep missing their deadline of about {ms} ms");
         let (code, cause, remedy) = match self.cause(misses) {
+            Cause::Unknown => {
+                let summary = format!("{symptom}, although its load, disks and links show no cause");
+                let remedy = "read the logs of the shards' nodes, and look for bursts with `quorate top`";
+                return NodeProblem::new(CAUSE_UNKNOWN, summary, remedy);
+            }
             Cause::Disk => (
                 "deadlines_missed_disk",
                 format!("the disks take {} ms for a sync", self.sync.as_millis()),
@@ -113,9 +140,7 @@ impl Delays {
                 "find the busiest keys with `quorate top`, add nodes or CPUs, or raise the deadline",
             ),
         };
-        let ms = misses.deadline.as_micros().div_ceil(1_000);
-        let summary = format!("its callers keep missing their deadline of about {ms} ms, probably because {cause}");
-        NodeProblem::new(code, summary, remedy)
+        NodeProblem::new(code, format!("{symptom}, probably because {cause}"), remedy)
     }
 }
 
@@ -129,8 +154,11 @@ impl Node {
 
     /// Returns advice while this node keeps missing its callers' deadlines, and logs when that starts and ends. The
     /// control group's leader asks for the status regularly.
-    pub(super) fn advice_on_deadlines(&self) -> Option<NodeProblem> {
+    pub(super) fn advice_on_deadlines(&self, status: &NodeStatus) -> Option<NodeProblem> {
         let member = self.member()?;
+        if lacks_majority(status) {
+            self.ingress.latency().forget_misses();
+        }
         let advice = self.ingress.latency().lasting_misses().map(|misses| {
             let fitness = member.fitness();
             let peers = Vec::from_iter(fitness.peer_observations());
@@ -174,6 +202,16 @@ mod tests {
     }
 
     #[test]
+    fn node_lacks_a_majority_without_a_leader_or_with_two_of_three_links_broken() {
+        let lacks = |leader, broken_links: &[u64]| {
+            let voters = vec![quorate_proto::v1::VoterSet { nodes: vec![1, 2, 3] }];
+            let replicas = vec![ReplicaStatus { shard: 1, voter: true, leader, voters, ..Default::default() }];
+            lacks_majority(&NodeStatus { replicas, broken_links: broken_links.to_vec(), ..Default::default() })
+        };
+        assert_eq!([lacks(1, &[]), lacks(1, &[2]), lacks(1, &[2, 3]), lacks(0, &[])], [false, false, true, true]);
+    }
+
+    #[test]
     fn advice_names_the_delay_that_a_majority_cannot_avoid() {
         for (advice, cause) in [
             (advice([60, 60, 60], [1; 3], [1, 1], 5), "disk"),
@@ -187,7 +225,7 @@ mod tests {
             (advice([2, 2, 2], [40, 1, 1], [90, 90], 5), "cpu"),
             (advice([2, 2, 2], [1, 40, 40], [90, 90], 5), "cpu"),
             (advice([2, 2, 2], [40, 1, 1], [90, 90], 100), "load"),
-            (advice([2, 2, 900], [1; 3], [1, 1_000], 5), "load"),
+            (advice([2, 2, 900], [1; 3], [1, 1_000], 5), "unknown"),
         ] {
             assert_eq!(advice.code, format!("deadlines_missed_{cause}"), "{advice}");
         }

@@ -15,9 +15,11 @@ use quorate_proto::v1::NodeProblem;
 use tokio::time::Instant;
 
 use crate::caps;
+use crate::control::placement::repair::DISK_NEARLY_FULL;
 use crate::disk::real::LOCK;
-use crate::disk::{Disk, Space};
+use crate::disk::{Disk, Files, Space, is_out_of_space};
 
+const SPACE_PROBE: &str = "space-probe";
 const SLOW_DISK_REMEDY: &str = "check what else uses the disk, or replace it";
 
 /// The sync latency in one sample.
@@ -38,6 +40,8 @@ pub(super) struct DiskGuard {
     space: Option<Space>,
     /// Whether the disk is nearly full.
     is_nearly_full: bool,
+    /// Whether it refuses new files despite its free bytes, for lack of inodes or because of a quota.
+    refuses_files: bool,
     /// One bit per recent sample, with the newest in the lowest bit. A set bit means that the sample saw a slow sync.
     slow_samples: u32,
     /// The slowest sync seen while the disk counts as slow, or `None` if it does not.
@@ -83,6 +87,11 @@ impl DiskGuard {
         }
     }
 
+    /// Records whether the disk refuses new files.
+    pub(super) fn set_refuses_files(&mut self, refuses_files: bool) {
+        self.refuses_files = refuses_files;
+    }
+
     /// Returns the disk space at the last sample, or `None` before the first.
     pub(super) fn space(&self) -> Option<Space> {
         self.space
@@ -90,7 +99,7 @@ impl DiskGuard {
 
     /// Returns whether the disk has enough free space.
     pub(super) fn has_space(&self) -> bool {
-        !self.is_nearly_full
+        !self.is_nearly_full && !self.refuses_files
     }
 
     /// Returns the advice about a disk that is slow, but has no warning for that.
@@ -114,7 +123,13 @@ impl DiskGuard {
                 space.free >> 20,
                 space.total >> 20
             );
-            NodeProblem::new("disk_nearly_full", summary, "free disk space before log writes stall")
+            NodeProblem::new(DISK_NEARLY_FULL, summary, "free disk space before log writes stall")
+        });
+        let short = short.or_else(|| {
+            let summary =
+                "its disk has free bytes but refuses new files, so leaderships move to other nodes where possible";
+            let remedy = "free inodes (`df -i`) or raise the disk quota before log writes stall";
+            self.refuses_files.then(|| NodeProblem::new(DISK_NEARLY_FULL, summary, remedy))
         });
         let slow = self.slow.map(|slow| {
             let summary = format!(
@@ -125,6 +140,14 @@ impl DiskGuard {
         });
         short.into_iter().chain(slow)
     }
+}
+
+/// Returns whether creating a small file fails for lack of space.
+pub(super) fn refuses_files(files: &dyn Files) -> bool {
+    let written = files.create(SPACE_PROBE).and_then(|file| file.write_at(0, &[0; 4096]));
+    // This also removes a file that a crash has left.
+    let _ = files.remove(SPACE_PROBE);
+    written.is_err_and(|error| is_out_of_space(&error))
 }
 
 /// Logs that the disk took `latency` for a sync.

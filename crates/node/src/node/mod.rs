@@ -25,7 +25,7 @@
 //! | `watchdog`, `disk_guard` | detecting removal, unreachability, duplicates and disk problems |
 //! | `serving` | the gRPC services, TLS and authorization on the node's port |
 //! | `peer`, `admin` | the node's side of the peer and admin services |
-//! | `monitoring` | the node's reports on itself |
+//! | `monitoring`, `unserved`, `deadlines` | the node's reports on itself, on callers that get no decision, and on late answers |
 //! | `failure` | fatal errors |
 
 mod admin;
@@ -55,6 +55,7 @@ mod serving;
 pub(crate) mod spec;
 mod splits;
 mod startup;
+mod unserved;
 mod upgrade;
 mod watchdog;
 
@@ -179,6 +180,7 @@ impl Node {
             reading.status.cluster_version = member.state().cluster_version;
             reading.status.old_clients = Some(self.subscribers.old_clients());
             reading.status.false_positives = self.reports.counts().into_iter().collect();
+            reading.status.broken_links = member.broken_links();
             self.add_advice(&mut reading.status);
             reading
         });

@@ -19,7 +19,7 @@ impl Node {
     pub(super) fn metrics_page(&self, started_at: Wall) -> String {
         let (latency, process) = (self.ingress.latency().total(), ProcessReading::now(self.env.memory));
         let (reading, security) = (self.reading(), self.security_reading());
-        metrics::page(started_at, Some(&reading), &security, &self.memory_totals(), latency, process)
+        metrics::page(started_at, Some(&reading), &security, &self.memory_totals(), latency, process, &self.ports())
     }
 
     fn memory_totals(&self) -> Totals {

@@ -7,7 +7,7 @@
 //!
 //! Readiness never depends on a quorum, and never goes back: a probe must not take a node out of service because other
 //! nodes are down. But an orchestrator stops the next node once this one is ready, so it waits for the leaders that do
-//! run to reach it.
+//! run to reach it, and it is not ready while running members turn it away.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -15,11 +15,13 @@ use std::sync::{Mutex, Weak};
 
 use quorate_core::NodeId;
 use quorate_core::text::escape;
+use quorate_proto::problem::TLS_REFUSED;
 use quorate_proto::v1;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Node;
+use super::member::RunningMember;
 use crate::caps;
 use crate::control::ControlState;
 use crate::mutex::locked;
@@ -115,6 +117,10 @@ enum Unsettled {
     DnsCache,
     #[error("waiting for the leader {0} to reach this node, and for this node to catch up")]
     Lagging(NodeId),
+    #[error(
+        "{0} is running, but it and this node do not accept each other ({1}); correct the TLS settings or certificates"
+    )]
+    TurnedAway(NodeId, String),
 }
 
 fn ensure_settled(me: NodeId, state: &ControlState) -> Result<(), Unsettled> {
@@ -133,20 +139,45 @@ fn ensure_caught_up(me: NodeId, status: &v1::ClusterStatusResponse) -> Result<()
     Ok(())
 }
 
-/// Marks a member as ready once it has the control state, has replaced its former self, can be reached and has caught
-/// up. An orchestrator that stopped the next node before then could cost a group its majority. DNS caches have the
-/// node's current address from `dns_fresh` on.
-pub(super) async fn await_settled(node: Weak<Node>, dns_fresh: Instant) {
+/// Fails if members refuse this node, and those that accept it are no majority. With a majority, the fault is theirs.
+fn ensure_accepted(status: &v1::ClusterStatusResponse) -> Result<(), Unsettled> {
+    let has_majority = status.nodes.iter().filter(|node| node.reachable).count() * 2 > status.nodes.len();
+    match status.nodes.iter().find(|node| node.problem_code == TLS_REFUSED) {
+        Some(node) if !has_majority => Err(Unsettled::TurnedAway(NodeId(node.id), node.problem.clone())),
+        _ => Ok(()),
+    }
+}
+
+/// The conditions that a starting member waits for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Conditions {
+    /// The running members accept it.
+    Accepted,
+    /// It also has the control state, has replaced its former self, can be reached and has caught up. DNS caches have its
+    /// current address from `dns_fresh` on.
+    Settled { dns_fresh: Instant },
+}
+
+async fn ensure_ready(node: &Node, member: &RunningMember, conditions: Conditions) -> Result<(), Unsettled> {
+    let Conditions::Settled { dns_fresh } = conditions else { return ensure_accepted(&cluster_status(node).await) };
+    let (me, is_dns_stale) = (member.identity().node, Instant::now() < dns_fresh);
+    member.set_dns_stale(is_dns_stale);
+    ensure_settled(me, &member.state())?;
+    if is_dns_stale {
+        return Err(Unsettled::DnsCache);
+    }
+    let status = cluster_status(node).await;
+    ensure_accepted(&status)?;
+    ensure_caught_up(me, &status)
+}
+
+/// Marks a member as ready once it meets the `conditions`. An orchestrator that stopped the next node before then could cost a
+/// group its majority.
+pub(super) async fn await_ready(node: Weak<Node>, conditions: Conditions) {
     while let Some(node) = node.upgrade() {
         let Some(member) = node.member() else { return };
-        let (me, is_dns_stale) = (member.identity().node, Instant::now() < dns_fresh);
-        member.set_dns_stale(is_dns_stale);
-        let settled = match ensure_settled(me, &member.state()) {
-            Ok(()) if is_dns_stale => Err(Unsettled::DnsCache),
-            Ok(()) => ensure_caught_up(me, &cluster_status(&*node).await),
-            unsettled => unsettled,
-        };
-        let Err(reason) = settled.map_err(|reason| reason.to_string()) else {
+        let me = member.identity().node;
+        let Err(reason) = ensure_ready(&node, &member, conditions).await.map_err(|reason| reason.to_string()) else {
             return node.readiness.advance(Stage::Ready).await;
         };
         if *node.readiness.stage.borrow() == Stage::Stopping {
@@ -186,6 +217,21 @@ mod tests {
         readiness.advance(Stage::Stopping).await;
         readiness.advance(Stage::Ready).await;
         assert_eq!(*readiness.watch().borrow(), Stage::Stopping);
+    }
+
+    #[test]
+    fn node_is_unready_only_if_it_is_the_one_that_is_turned_away() {
+        let is_ready = |codes: [&str; 2]| {
+            let node = |code: &str| v1::NodeStatus {
+                reachable: code.is_empty(),
+                problem_code: code.into(),
+                ..Default::default()
+            };
+            let nodes = ["", codes[0], codes[1]].map(node).into();
+            ensure_accepted(&v1::ClusterStatusResponse { nodes, ..Default::default() }).is_ok()
+        };
+        assert!(is_ready(["unreachable"; 2]) && is_ready(["", TLS_REFUSED]));
+        assert!(!is_ready([TLS_REFUSED; 2]) && !is_ready(["unreachable", TLS_REFUSED]));
     }
 
     #[test]

@@ -373,6 +373,13 @@ pub(super) fn status_to_wire(shard: u32, status: &GroupStatus) -> v1::ReplicaSta
         voters_term: status.voters_since.0.0,
         voters_index: status.voters_since.1.0,
         lagging: status.lagging.iter().map(|node| node.0).collect(),
+        acknowledgments: Vec::from_iter(
+            status
+                .latencies
+                .iter()
+                .map(|(node, took)| v1::Acknowledgment { node: node.0, latency_us: took.0.unsigned_abs() }),
+        ),
+        follows_leader: status.follows_leader,
         problem: status.problem.clone().unwrap_or_default(),
         ..v1::ReplicaStatus::default()
     }

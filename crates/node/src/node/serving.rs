@@ -62,7 +62,8 @@ impl Node {
     fn serve_boxed(&self, listener: TcpListener, limit: usize, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         task::spawn(admin::write_audit_log(self.me.clone(), self.gate.clone()));
         let gate = Arc::new(self.gate.clone());
-        server::serve_with(listener, limit, self.routes(), self.tls.clone(), Some(gate), stop).boxed()
+        let unserved = Arc::clone(self.ingress.unserved());
+        server::serve_with(listener, limit, self.routes(), self.tls.clone(), Some(gate), unserved, stop).boxed()
     }
 
     /// Returns the node's gRPC services. They authenticate nobody: [`serve`](Self::serve) does that.

@@ -3,9 +3,10 @@
 use quorate_client::address::is_same;
 use quorate_proto::v1;
 
+use super::member_file::same_nodes;
 use crate::caps;
 use crate::control::ControlState;
-use crate::settings::is_advertisable;
+use crate::settings::{FormingSettings, is_advertisable};
 
 /// An error in the parameters of a new cluster.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,6 +28,10 @@ pub(crate) enum SpecError {
     #[error("these nodes already form a cluster, which {}; `cluster init` cannot change that: repeat it with the \
         existing values, or create another cluster on other nodes. To add a node, start it with `--join`", differences.join(", and "))]
     DiffersFromExisting { differences: Vec<String> },
+    #[error(
+        "the request has {requested} {what}, but the nodes have `initial_{what} = {set}`; leave out --{what}, or change that"
+    )]
+    DiffersFromSettings { what: &'static str, requested: u32, set: u32 },
 }
 
 /// A validated bootstrap request.
@@ -38,6 +43,28 @@ pub(super) struct ClusterSpec {
     pub(super) replicas: u32,
     /// The target number of replicas per shard. `replicas`, the initial number, is lower if there are too few nodes.
     pub(super) target_replicas: u32,
+}
+
+/// Gives a request for the initial members the layout in their `settings`, so that it does not matter whether it or they
+/// form the cluster first.
+pub(super) fn with_settings(
+    mut request: v1::ClusterInitRequest,
+    settings: &FormingSettings,
+) -> Result<v1::ClusterInitRequest, SpecError> {
+    if !same_nodes(&request.nodes, &settings.initial_members) {
+        return Ok(request);
+    }
+    let layout = [
+        ("shards", &mut request.shards, settings.initial_shards),
+        ("replicas", &mut request.replicas, settings.initial_replicas),
+    ];
+    for (what, requested, set) in layout.into_iter().filter(|(_, _, set)| *set != 0) {
+        if ![0, set].contains(requested) {
+            return Err(SpecError::DiffersFromSettings { what, requested: *requested, set });
+        }
+        *requested = set;
+    }
+    Ok(request)
 }
 
 /// Validates a bootstrap request and fills in the defaults.
@@ -137,5 +164,20 @@ mod tests {
         let nodes = ["a:1", "b:1", "c:1", "d:1", "e:1"];
         assert_eq!([1, 3, 4, 5].map(|count| parse_spec(request(&nodes[..count])).unwrap().shards), [3, 3, 4, 5]);
         assert_eq!(parse_spec(v1::ClusterInitRequest { shards: 2, ..request(&nodes) }).unwrap().shards, 2);
+    }
+
+    #[test]
+    fn request_for_the_initial_members_takes_their_layout() {
+        let nodes = Vec::from_iter((1..=5).map(|node| format!("n{node}:7600")));
+        let settings = FormingSettings { initial_members: nodes.clone(), initial_replicas: 5, ..Default::default() };
+        let layout = |nodes: &[String], replicas| {
+            let request = v1::ClusterInitRequest { nodes: nodes.to_vec(), shards: 7, replicas, ..Default::default() };
+            with_settings(request, &settings).map(|request| (request.shards, request.replicas))
+        };
+        assert_eq!(
+            [layout(&nodes, 0), layout(&nodes, 5), layout(&nodes[..3], 0)],
+            [Ok((7, 5)), Ok((7, 5)), Ok((7, 0))]
+        );
+        assert_eq!(layout(&nodes, 3), Err(SpecError::DiffersFromSettings { what: "replicas", requested: 3, set: 5 }));
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::form::{self, Forming};
 use super::member::{MemberError, RunningMember};
-use super::readiness::{self, Readiness, Stage};
+use super::readiness::{self, Conditions, Readiness, Stage};
 use super::{Environment, Failure, MemberFile, Node, disk_guard, join, rebalancer, serving, watchdog};
 use crate::clock::{BOTH_CLOCKS_REQUEST, both_clocks_to_wire};
 use crate::disk::{Disk, Files, ignore_not_found};
@@ -157,7 +157,12 @@ impl Node {
         let _ = self.member.set(member);
         self.reservation.send_replace(None);
         if self.forming.is_enabled() || self.forming.settings.rejoin || !dns_cache.is_zero() {
-            task::spawn(readiness::await_settled(self.me.clone(), Instant::now() + dns_cache));
+            task::spawn(readiness::await_ready(
+                self.me.clone(),
+                Conditions::Settled { dns_fresh: Instant::now() + dns_cache },
+            ));
+        } else if self.tls.is_enabled() {
+            task::spawn(readiness::await_ready(self.me.clone(), Conditions::Accepted));
         } else {
             self.readiness.advance(Stage::Ready).await;
         }

@@ -39,9 +39,10 @@ pub(super) fn machine_bytes() -> u64 {
 /// Returns the lowest memory limit among a process's cgroups (v1 or v2) and their ancestors, or `None` if there is no
 /// limit. `groups` is the content of `/proc/self/cgroup`.
 fn cgroup_limit(groups: &str, root: &Path) -> Option<u64> {
+    // Above `memory.high`, the kernel throttles a process so hard that it loses its leaderships.
     let read =
-        |group: PathBuf| ["memory.max", "memory.limit_in_bytes"].iter().find_map(|file| numbers(&group, file).pop());
-    cgroups(groups, root, "memory").into_iter().filter_map(read).min()
+        |group: PathBuf| ["memory.max", "memory.high", "memory.limit_in_bytes"].map(|file| numbers(&group, file));
+    cgroups(groups, root, "memory").into_iter().flat_map(read).flatten().min()
 }
 
 /// Returns the cores that this process's cgroups allow it, or `None` if they set no quota.
@@ -155,6 +156,8 @@ mod tests {
         assert_eq!(limit("0::/system.slice/quorated.service\n"), None);
         set("system.slice/memory.max", "2147483648\n");
         assert_eq!(limit("0::/system.slice/quorated.service\n"), Some(2 * GIB));
+        set("system.slice/quorated.service/memory.high", &GIB.to_string());
+        assert_eq!(limit("0::/system.slice/quorated.service\n"), Some(GIB));
         // cgroup v1, in a container where the listed path does not exist.
         set("memory/memory.limit_in_bytes", "1073741824\n");
         assert_eq!(limit("5:cpu,cpuacct:/docker/1f\n4:memory:/docker/1f\n0::/\n"), Some(GIB));

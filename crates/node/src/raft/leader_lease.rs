@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex};
 
 use quorate_core::{Micros, NodeId, Term};
 
+use super::acknowledgments::Acknowledgments;
 use crate::clock::{Clock, Monotonic};
 use crate::mutex::locked;
 
@@ -46,6 +47,8 @@ struct TermAcks {
     latest: Vec<Ack>,
     /// True if the lease was revoked for this term, because leadership was offered to another node.
     is_revoked: bool,
+    /// The appends that had entries. The lease does not depend on them.
+    entries: Acknowledgments,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -105,11 +108,17 @@ impl LeaderLease {
         }
     }
 
+    /// Calls `with` with the record of the entries that this node has sent as the leader of `term`, if it is the latest.
+    pub(super) fn with_entries<T>(&self, term: Term, with: impl FnOnce(&mut Acknowledgments) -> T) -> Option<T> {
+        let mut acks = locked(&self.0.acks);
+        (acks.term == term).then(|| with(&mut acks.entries))
+    }
+
     /// Revokes the lease for the rest of `term`. Call this before offering leadership to another node.
     pub fn revoke(&self, term: Term) {
         let mut acks = locked(&self.0.acks);
         if term >= acks.term {
-            *acks = TermAcks { term, latest: Vec::new(), is_revoked: true };
+            *acks = TermAcks { term, is_revoked: true, ..TermAcks::default() };
         }
     }
 

@@ -1,7 +1,8 @@
 //! Quorate's integration with openraft: the type configuration, groups, state machines, storage, snapshots and
 //! networking.
 
-pub mod applied;
+pub mod acknowledgments;
+mod applied;
 mod children;
 pub mod codec;
 mod compat;

@@ -9,12 +9,14 @@ use std::task::{Context, Poll};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Request, Response};
+use quorate_http::unserved::Reason;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service;
 
 use super::connections::Caller;
+use super::counted::refuse;
 
 const PLAINTEXT_REFUSAL: &str = "plaintext connection to a TLS port: this node requires TLS and authentication; give \
     the client the cluster's CA certificate (QUORATE_TLS_CA), and a token or a client certificate";
@@ -52,7 +54,7 @@ impl Service<Request<Body>> for Authorized {
         if self.is_tls_required && !request.extensions().get::<Caller>().is_some_and(|caller| caller.is_tls) {
             let is_peer = request.uri().path().starts_with("/quorate.v1.Peer/");
             let refusal = if is_peer { PLAINTEXT_PEER_REFUSAL } else { PLAINTEXT_REFUSAL };
-            return ready(Ok(Status::unauthenticated(refusal).into_http())).boxed();
+            return ready(Ok(refuse(Reason::Unauthenticated, Status::unauthenticated(refusal)))).boxed();
         }
         match &self.authorizer {
             Some(authorizer) => authorizer.call(request, self.services.clone()).map(Ok).boxed(),

@@ -24,6 +24,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::{FutureExt as _, Stream};
+use quorate_http::unserved::{Reason, Unserved};
 use quorate_tls::{Identity, IdentityError};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep, sleep};
@@ -54,6 +55,7 @@ pub(super) struct Connections {
     warned_at: Option<Instant>,
     /// The backoff after a failed `accept`.
     backoff: Option<Pin<Box<Sleep>>>,
+    unserved: Arc<Unserved>,
 }
 
 impl Connections {
@@ -62,7 +64,21 @@ impl Connections {
         let incoming =
             TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(Duration::from_secs(60)));
         let (common, reserved) = (PerAddressBudget::new(limit), PerAddressBudget::new(caps::RESERVED_CONNECTIONS));
-        Connections { incoming, common, reserved, limit, refused: 0, warned_at: None, backoff: None }
+        Connections {
+            incoming,
+            common,
+            reserved,
+            limit,
+            refused: 0,
+            warned_at: None,
+            backoff: None,
+            unserved: Arc::default(),
+        }
+    }
+
+    /// Counts the connections that get no slot at all in `unserved`. One with a reserved slot counts when its call is rejected.
+    pub(super) fn counting(self, unserved: Arc<Unserved>) -> Connections {
+        Connections { unserved, ..self }
     }
 
     /// Counts a connection from `from` that got no common slot, and logs a rate-limited warning.
@@ -97,6 +113,9 @@ impl Stream for Connections {
                     // The client disconnected at once, or the system is short of resources. Neither is fatal for the
                     // server.
                     tracing::debug!(%error, "failed to accept a connection");
+                    if let Some(reason) = Reason::of_accept(&error) {
+                        self.unserved.add(reason, 1, &error.to_string());
+                    }
                     self.backoff = Some(Box::pin(sleep(caps::ACCEPT_RETRY_DELAY)));
                 }
                 Some(Ok(stream)) => {
@@ -109,7 +128,10 @@ impl Stream for Connections {
                             (self.reserved.take(from.ip()), Some(Arc::default()))
                         }
                     };
-                    let Some(slot) = slot else { continue };
+                    let Some(slot) = slot else {
+                        self.unserved.add(Reason::ConnectionLimit, 1, &format!("from {}", from.ip()));
+                        continue;
+                    };
                     let timeout =
                         if reserved.is_some() { caps::RESERVED_CONNECTION_TIMEOUT } else { caps::PREFACE_TIMEOUT };
                     let caller = Caller {

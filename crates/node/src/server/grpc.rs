@@ -9,6 +9,7 @@ use std::sync::Arc;
 use futures::future::{self, BoxFuture};
 use futures::{FutureExt as _, StreamExt as _, stream};
 use quorate_client::task;
+use quorate_http::unserved::Unserved;
 use quorate_proto::framing::WakeFlag;
 use quorate_tls::Tls;
 use tokio::net::TcpListener;
@@ -22,6 +23,7 @@ use tonic::transport::server::Connected as _;
 use super::authorizer::{Authorized, Authorizer};
 use super::connection::Connection;
 use super::connections::{Accepted, Connections};
+use super::counted::Counted;
 use super::framed;
 use super::handshake::Handshakes;
 use super::memory_budget::MemoryBudget;
@@ -43,24 +45,26 @@ pub async fn serve(
     routes: Routes,
     stop: impl Future<Output = ()>,
 ) -> Result<(), tonic::transport::Error> {
-    serve_with(listener, connection_limit, routes, NodeTls::default(), None, stop).await;
+    serve_with(listener, connection_limit, routes, NodeTls::default(), None, Arc::default(), stop).await;
     Ok(())
 }
 
-/// Like [`serve`], with the node's certificates, and with every call passing through `authorizer`.
+/// Like [`serve`], with the node's certificates, and with every call passing through `authorizer`. It counts
+/// the calls and connections in `unserved`.
 pub(crate) async fn serve_with(
     listener: TcpListener,
     connection_limit: usize,
     routes: Routes,
     tls: NodeTls,
     authorizer: Option<Arc<dyn Authorizer>>,
+    unserved: Arc<Unserved>,
     stop: impl Future<Output = ()>,
 ) {
-    let port = Arc::new(Port::new(connection_limit, routes, tls, authorizer));
+    let port = Arc::new(Port::new(connection_limit, routes, tls, authorizer, Arc::clone(&unserved)));
     // Each connection holds a receiver while it is open.
     let stopping = watch::Sender::new(false);
     let accepting = async {
-        let mut connections = Connections::new(listener, connection_limit).enumerate();
+        let mut connections = Connections::new(listener, connection_limit).counting(unserved).enumerate();
         while let Some((count, accepted)) = connections.next().await {
             Arc::clone(&port).spawn(accepted, stopping.subscribe());
             if count % caps::ACCEPTS_PER_TURN == 0 {
@@ -76,22 +80,32 @@ pub(crate) async fn serve_with(
     let _ = timeout(caps::STOP_GRACE, stopping.closed()).await;
 }
 
+/// The layers through which every call passes, outermost first.
+type Services = Counted<MemoryBudget<Authorized>>;
+
 /// The state that the connections of one listener share.
 struct Port {
     tls: NodeTls,
     handshakes: Handshakes,
-    services: MemoryBudget<Authorized>,
+    services: Services,
 }
 
 impl Port {
-    fn new(connection_limit: usize, routes: Routes, tls: NodeTls, authorizer: Option<Arc<dyn Authorizer>>) -> Port {
+    fn new(
+        connection_limit: usize,
+        routes: Routes,
+        tls: NodeTls,
+        authorizer: Option<Arc<dyn Authorizer>>,
+        unserved: Arc<Unserved>,
+    ) -> Port {
         let common = caps::CALL_BUDGET_BYTES.max(connection_limit * caps::CALL_BUDGET_BYTES_PER_CONNECTION);
         let (common, privileged) = (PerAddressBudget::new(common), PerAddressBudget::new(caps::CALL_BUDGET_BYTES));
         let is_tls_required = tls.is_auth_required();
         let privileges = authorizer.clone().filter(|_| is_tls_required);
         let services = Authorized { services: routes.prepare(), authorizer, is_tls_required };
         let services = MemoryBudget::new(services, common, privileged).with_privileges_from(privileges);
-        Port { handshakes: Handshakes::new(tls.clone()), tls, services }
+        let handshakes = Handshakes::new(tls.clone(), Arc::clone(&unserved));
+        Port { handshakes, tls, services: Counted { services, unserved } }
     }
 
     /// Serves a connection on a task of its own, so that a slow caller delays no other.
@@ -141,7 +155,7 @@ impl Port {
 /// new calls to another connection. The remaining ones are cut off after [`caps::CONNECTION_END_GRACE`].
 async fn serve_http2(
     mut connection: Connection,
-    services: MemoryBudget<Authorized>,
+    services: Services,
     ended: BoxFuture<'static, Status>,
     mut stopping: watch::Receiver<bool>,
 ) {

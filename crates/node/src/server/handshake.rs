@@ -8,6 +8,7 @@ use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
+use quorate_http::unserved::{Reason, Unserved};
 use quorate_tls::rustls::ServerConfig;
 use quorate_tls::tokio_rustls::TlsAcceptor;
 use quorate_tls::tokio_rustls::server::TlsStream;
@@ -29,8 +30,8 @@ const HANDSHAKE_RECORD: u8 = 22;
 /// The reason why a handshake did not complete.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
-    #[error(transparent)]
-    Tls(HandshakeError),
+    #[error("{0}")]
+    Tls(HandshakeError, Reason),
     #[error("the caller sent more than {} bytes; use a shorter certificate chain", caps::TLS_HANDSHAKE_BYTES)]
     TooLong,
     #[error("the caller did not complete it in time")]
@@ -42,6 +43,7 @@ enum Failure {
 /// The handshakes of one listener.
 pub(super) struct Handshakes {
     tls: NodeTls,
+    unserved: Arc<Unserved>,
     in_progress: Mutex<InProgress>,
     /// The time of the last warning.
     warned_at: Mutex<Option<Instant>>,
@@ -72,8 +74,8 @@ impl InProgress {
 }
 
 impl Handshakes {
-    pub(super) fn new(tls: NodeTls) -> Handshakes {
-        Handshakes { tls, in_progress: Mutex::default(), warned_at: Mutex::default() }
+    pub(super) fn new(tls: NodeTls, unserved: Arc<Unserved>) -> Handshakes {
+        Handshakes { tls, unserved, in_progress: Mutex::default(), warned_at: Mutex::default() }
     }
 
     /// Performs the TLS handshake if the caller starts one and the node has certificates. Returns the connection with
@@ -101,7 +103,12 @@ impl Handshakes {
     /// Counts a failure, and logs a rate-limited warning unless the caller merely went away.
     fn report(&self, from: SocketAddr, failure: &Failure) {
         self.tls.count_handshake_failure();
-        let is_notable = !matches!(failure, Failure::Tls(error) if !error.is_refusal());
+        let reason = match failure {
+            Failure::Tls(_, reason) => *reason,
+            Failure::TooLong | Failure::TimedOut | Failure::Evicted => Reason::Unauthenticated,
+        };
+        self.unserved.add(reason, 1, &format!("from {}: {failure}", from.ip()));
+        let is_notable = !matches!(failure, Failure::Tls(error, _) if !error.is_refusal());
         let mut warned_at = locked(&self.warned_at);
         if is_notable && warned_at.is_none_or(|at| at.elapsed() >= caps::TLS_FAILURE_LOG_INTERVAL) {
             *warned_at = Some(Instant::now());
@@ -132,7 +139,7 @@ async fn accept(config: Arc<ServerConfig>, stream: TcpStream) -> Result<Box<TlsS
             // The alert has been written. Closing a socket with unread data would reset the connection.
             let _ = socket.shutdown().await;
             let _ = timeout(caps::TLS_ALERT_GRACE, tokio::io::copy(&mut socket, &mut tokio::io::sink())).await;
-            Err(Failure::Tls(HandshakeError::from_server_io(&error)))
+            Err(Failure::Tls(HandshakeError::from_server_io(&error), Reason::of_handshake(&error)))
         }
     }
 }
@@ -161,7 +168,7 @@ mod tests {
         accepted.stream.readable().await.unwrap();
         let deadline = accepted.deadline;
         tokio::time::pause();
-        assert!(Handshakes::new(tls.clone()).negotiate(accepted).await.is_none());
+        assert!(Handshakes::new(tls.clone(), Arc::default()).negotiate(accepted).await.is_none());
         assert!((deadline..deadline + caps::PREFACE_TIMEOUT).contains(&Instant::now()));
         assert_eq!(tls.reading().unwrap().handshake_failures, 1);
     }

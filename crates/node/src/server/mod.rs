@@ -13,6 +13,7 @@
 pub(crate) mod authorizer;
 mod connection;
 pub(crate) mod connections;
+pub(crate) mod counted;
 mod file_limit;
 pub(crate) mod framed;
 mod grpc;

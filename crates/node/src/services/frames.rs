@@ -174,6 +174,7 @@ impl Pipeline {
         });
         match outcome {
             Ok(answers) => {
+                self.ingress.unserved().add_served(frame.commands);
                 self.refuse(frame.tag, shard.0, refused);
                 answers.into_iter().for_each(|answer| self.queue(v1::FrameAnswer { tag: frame.tag, ..answer }));
             }
@@ -189,6 +190,7 @@ impl Pipeline {
         });
         match reply.outcome {
             Ok(answers) => {
+                self.ingress.unserved().add_served(answers.len());
                 self.refuse(frame.tag, reply.shard.0, refused);
                 pack_answers(frame.tag, reply.shard, &answers).into_iter().for_each(|answer| self.queue(answer));
             }
@@ -202,7 +204,7 @@ impl Pipeline {
     fn queue(&mut self, mut answer: v1::FrameAnswer) {
         for other in &answer.others {
             if let Some(v1::place_answer::Answer::Error(error)) = &other.answer {
-                self.ingress.refusals().add(error, 1);
+                self.ingress.count_refusal(error, 1);
             }
         }
         self.authorizer.encrypt_sessions(&mut answer);
@@ -218,7 +220,7 @@ impl Pipeline {
 
     /// Answers a whole frame of `commands` commands with `error`.
     fn reject(&mut self, tag: u64, shard: u32, error: v1::Error, commands: usize) {
-        self.ingress.refusals().add(&error, commands);
+        self.ingress.count_refusal(&error, commands);
         self.answers.push_back(v1::FrameAnswer { tag, shard, error: Some(error), ..v1::FrameAnswer::default() });
     }
 

@@ -15,6 +15,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::{
     CommandList, Epoch, Fingerprint, Micros, NodeId, PolicyId, PolicySet, RingSecret, ShardId, TableSecret,
 };
+use quorate_http::unserved::Unserved;
 use quorate_proto::convert::limits::with_recorded_keys;
 use quorate_proto::convert::{UnpackError, unpack_commands, unpack_head};
 use quorate_proto::v1::{self, ErrorCode};
@@ -28,7 +29,7 @@ use crate::auth::Access;
 use crate::caps;
 use crate::clock::{Clock, Monotonic};
 use crate::hot_keys::{HotKeys, KeyCollector};
-use crate::metrics::{DecisionLatency, Refusals};
+use crate::metrics::{DecisionLatency, Refusals, reason_of_error};
 use crate::sequencer::{Failure, QueuedFrame, Reply, ReplySlot, Sequencer};
 
 /// The part of the control state that ingress needs.
@@ -71,6 +72,7 @@ pub struct Ingress {
     handles: ArcSwap<BTreeMap<ShardId, Arc<ShardHandle>>>,
     clock: Arc<dyn Clock>,
     refusals: Refusals,
+    unserved: Arc<Unserved>,
     hot_keys: Arc<HotKeys>,
     latency: Arc<DecisionLatency>,
     remainders: OnceLock<Remainders>,
@@ -90,8 +92,8 @@ impl Ingress {
     pub fn new(clock: Arc<dyn Clock>) -> Ingress {
         let (view, handles) = (ArcSwapOption::empty(), ArcSwap::default());
         let latency = DecisionLatency::new(Arc::clone(&clock));
-        let (refusals, hot_keys, remainders, relay) = Default::default();
-        Ingress { view, handles, clock, latency, refusals, hot_keys, remainders, relay }
+        let (refusals, unserved, hot_keys, remainders, relay) = Default::default();
+        Ingress { view, handles, clock, latency, refusals, unserved, hot_keys, remainders, relay }
     }
 
     /// Lets ingress reach other nodes through `cluster`, to relay frames and to complete divided corrections.
@@ -134,6 +136,17 @@ impl Ingress {
     /// Returns the counts of rejected commands, including those of frames that were rejected whole.
     pub fn refusals(&self) -> &Refusals {
         &self.refusals
+    }
+
+    /// Returns the count of what the callers of this node's port did not get.
+    pub(crate) fn unserved(&self) -> &Arc<Unserved> {
+        &self.unserved
+    }
+
+    /// Counts `commands` that were answered with `error`.
+    pub(super) fn count_refusal(&self, error: &v1::Error, commands: usize) {
+        self.refusals.add(error, commands);
+        self.unserved.add(reason_of_error(error), commands, &error.message);
     }
 
     /// Replaces the view of the cluster.

@@ -17,6 +17,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use super::admin::Cluster;
+use super::admin::catch_up::Freshness;
 use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
 use crate::auth::{Access, Scope};
 use crate::caps;
@@ -120,6 +121,11 @@ fn sum_memory(all: impl IntoIterator<Item = u32>, nodes: Vec<v1::NodeReport>) ->
     }
 }
 
+fn freshness(nodes: &[v1::NodeReport]) -> Freshness {
+    let answered = nodes.iter().filter(|node| !matches!(node.report, Some(Report::Problem(_))));
+    Freshness::of_answers(answered.count(), nodes.len())
+}
+
 fn scope_of<Q>(request: &Request<Q>) -> Scope {
     Access::of(request.extensions()).scope()
 }
@@ -149,15 +155,16 @@ impl<N: Monitored> monitoring_server::Monitoring for Monitoring<N> {
             }
         }
         let policies = state.policy_defs().iter().filter(|policy| scope.covers(&policy.name)).map(label).collect();
-        Ok(response(&state, v1::ActivityResponse { policies, nodes }))
+        freshness(&nodes).label(Ok(response(&state, v1::ActivityResponse { policies, nodes })))
     }
 
     async fn memory(&self, request: Request<v1::MemoryRequest>) -> Result<Response<v1::MemoryReport>, Status> {
         let state = self.state(request.metadata())?;
         let nodes = self.collect(&state, v1::MonitoringCall { diagnostics: false, memory: true }).await;
+        let freshness = freshness(&nodes);
         let (mut report, scope) = (sum_memory(state.shards.iter().map(|shard| shard.id.0), nodes), scope_of(&request));
         report.policies.retain(|memory| is_visible(&state, &scope, memory.policy));
-        Ok(response(&state, report))
+        freshness.label(Ok(response(&state, report)))
     }
 
     async fn diagnostics(
@@ -171,7 +178,8 @@ impl<N: Monitored> monitoring_server::Monitoring for Monitoring<N> {
             return Ok(Response::new(v1::DiagnosticsResponse { nodes }));
         };
         check_cluster_id(&state.name, state.cluster(), request.metadata())?;
-        Ok(response(&state, v1::DiagnosticsResponse { nodes: self.collect(&state, call).await }))
+        let nodes = self.collect(&state, call).await;
+        freshness(&nodes).label(Ok(response(&state, v1::DiagnosticsResponse { nodes })))
     }
 }
 

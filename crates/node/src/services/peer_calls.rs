@@ -13,7 +13,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::control_reply::Reply;
 use quorate_proto::v1::peer_request::Kind;
 
-use super::admin::members::stop;
+use super::admin::drain::stop;
 use super::admin::replies::reply_to_wire;
 use super::admin::{Cluster, catch_up};
 use crate::clock::{Clock, clock_to_wire};

@@ -2222,7 +2222,12 @@ pub struct NodeRemoveRequest {
     pub undo: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NodeRemoveResponse {}
+pub struct NodeRemoveResponse {
+    /// A node that takes over replicas although it has too little memory for them, or 0. Only the removal of a node that
+    /// is down goes ahead in that case.
+    #[prost(uint64, tag = "1")]
+    pub short_of_memory: u64,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeDrainRequest {
     /// The ID of the node to shut down.
@@ -2887,6 +2892,21 @@ pub struct ReplicaStatus {
     /// their policy had no memory for newer ones.
     #[prost(uint64, tag = "29")]
     pub dropped_totals: u64,
+    /// True if the replica has heard from another node that leads its group within the last election timeout.
+    #[prost(bool, tag = "30")]
+    pub follows_leader: bool,
+    /// On the leader only: the other voters to which it has recently sent enough entries to know their speed.
+    #[prost(message, repeated, tag = "31")]
+    pub acknowledgments: ::prost::alloc::vec::Vec<Acknowledgment>,
+}
+/// The speed at which a follower acknowledges entries.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Acknowledgment {
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// The shortest of the latest times from sending an entry to its acknowledgment, or the length of a stall.
+    #[prost(uint64, tag = "2")]
+    pub latency_us: u64,
 }
 /// One memory budget of a replica, in keys or bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

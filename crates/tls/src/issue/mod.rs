@@ -199,17 +199,36 @@ impl Authority {
         self.issue(&Request::new(name, role))
     }
 
+    /// Issues the certificate of a server outside the cluster, such as a gateway, that is reached by `hosts`. It has no role
+    /// and is not valid for clients, so it gives no access to the cluster.
+    ///
+    /// # Errors
+    /// Fails if the name or a host is invalid, there is no host, or the CA has expired.
+    pub fn server(&self, name: &str, hosts: &[impl AsRef<str>], validity: Duration) -> Result<Pair, Error> {
+        let hosts = hosts.iter().map(|host| host.as_ref().to_owned()).collect();
+        // A server's request is validated like a node's.
+        self.sign(&Request { hosts, ..Request::new(name, Role::Node).valid_for(validity) }, None)
+    }
+
     /// Issues a certificate with a new key.
     ///
     /// # Errors
     /// Fails if the request is [invalid](Request::validate), or the CA has expired.
     pub fn issue(&self, request: &Request) -> Result<Pair, Error> {
+        self.sign(request, Some(request.role))
+    }
+
+    /// Issues a certificate that states `role`, or without one, that only serves.
+    fn sign(&self, request: &Request, role: Option<Role>) -> Result<Pair, Error> {
         request.validate()?;
         if self.not_after < now() {
             return Err(Error::new(format!("the CA expired at {}; create a new one", format_time(self.not_after))));
         }
         let mut params = params(request.not_before, request.not_after.min(self.not_after))?;
-        params.distinguished_name.push(DnType::OrganizationalUnitName, format!("{ROLE_UNIT_PREFIX}{}", request.role));
+        if let Some(role) = role {
+            params.distinguished_name.push(DnType::OrganizationalUnitName, format!("{ROLE_UNIT_PREFIX}{role}"));
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        }
         params.distinguished_name.push(DnType::CommonName, request.name.as_str());
         params.subject_alt_names = request.hosts.iter().map(|host| host_name(host)).collect::<Result<_, _>>()?;
         for pattern in &request.policies {
@@ -219,8 +238,7 @@ impl Authority {
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        if request.role == Role::Node {
+        if role.is_none_or(|role| role == Role::Node) {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         let key = generate_key()?;

@@ -94,3 +94,21 @@ async fn plaintext_is_a_refusal_and_a_cut_handshake_is_not() {
     let error = TlsAcceptor::from(pki.node().server_config().unwrap()).accept(far).await.unwrap_err();
     assert_eq!(HandshakeError::from_server_io(&error).cause(), Cause::PlaintextToTls);
 }
+
+#[tokio::test]
+async fn expiry_is_reported_only_for_a_certificate_of_a_trusted_ca() {
+    let (pki, other) = (Pki::new(), Pki::new());
+    for (issuer, cause) in [(&pki, Cause::Expired), (&other, Cause::UnknownCa)] {
+        let caller = pki.presenting(issuer.valid_between(Role::Client, -200, -100));
+        assert_eq!(handshake(&caller, &pki.node(), HOST).await.1.unwrap_err().cause(), cause);
+    }
+}
+
+#[tokio::test]
+async fn certificate_of_a_server_authenticates_no_caller() {
+    let pki = Pki::new();
+    let gateway = pki.presenting(pki.authority.server("gateway", &[HOST], quorate_tls::issue::VALIDITY).unwrap());
+    let certificate = gateway.certificate().unwrap();
+    assert!(certificate.is_for_servers && certificate.identity.is_err() && certificate.hosts == [HOST]);
+    assert_eq!(handshake(&gateway, &pki.node(), HOST).await.1.unwrap_err().cause(), Cause::BadCertificate);
+}

@@ -29,6 +29,7 @@ async fn issued_certificates_and_tokens_work_and_refusals_exit_with_code_4() {
     quorate(dir, "cert init --dir certs", 0);
     quorate(dir, "cert init --dir other", 0);
     quorate(dir, "cert node a --dir certs --host 127.0.0.1", 0);
+    assert!(quorate(dir, "cert server g --dir certs --host 127.0.0.1", 0).stdout.contains(" server "));
     quorate(dir, "cert client shop --role client --policy shop-*", 0);
     let flags = ["--tls-ca", &file("ca.crt"), "--tls-cert", &file("a.crt"), "--tls-key", &file("a.key")];
     let cluster = Cluster::start_with(1, &flags);
@@ -66,6 +67,7 @@ async fn issued_certificates_and_tokens_work_and_refusals_exit_with_code_4() {
         (format!("{CA} --token=Bearer\u{a0}wrong"), "contains spaces"),
         ("QUORATE_TLS_CA=other/ca.crt".to_owned(), "unknown CA"),
         (format!("{CA} --tls-cert other/admin.crt --tls-key other/admin.key"), "unknown CA"),
+        (format!("{CA} --tls-cert certs/g.crt --tls-key certs/g.key"), "certificate"),
         (format!("{ADMIN} --endpoints {by_name}"), "wrong host name"),
         // Port 1 is privileged and unused.
         (format!("{ADMIN} --endpoints {by_name},127.0.0.1:1"), "wrong host name"),

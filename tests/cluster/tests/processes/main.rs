@@ -57,3 +57,4 @@ mod stored_denials;
 mod tls;
 mod transport;
 mod tutorial;
+mod unserved;

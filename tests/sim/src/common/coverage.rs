@@ -199,6 +199,7 @@ pub enum Fault {
     ExcusedByRefundById,
     CommandAccepted,
     CommandRefused,
+    HarmlessCommandRefused,
 }
 
 impl Fault {
@@ -215,7 +216,7 @@ impl Fault {
         (Fault::OrderPlaced..Fault::CommandAccepted).contains(&self)
     }
 
-    /// Returns whether only the theme `commands` produces the event.
+    /// Returns whether only the themes `commands` and `pairs` produce the event.
     pub fn needs_commands(self) -> bool {
         self >= Fault::CommandAccepted
     }

@@ -30,6 +30,8 @@ pub enum Action {
     Flap(Vec<(MachineId, MachineId)>),
     /// Rejects other nodes' calls to the machine for the given duration. Its own calls still get responses.
     Firewall(MachineId, i64),
+    /// Makes the machine's calls to other nodes fail for the given duration. It still answers theirs.
+    BlockOutgoingCalls(MachineId, i64),
     /// Removes the machine's firewall.
     RemoveFirewall(MachineId),
     /// Offsets the machine's wall clock by the first value, for the duration in the second.

@@ -2,6 +2,7 @@
 
 pub mod action;
 pub mod options;
+pub mod pair;
 pub mod plan;
 pub mod scenarios;
 pub mod sickness;

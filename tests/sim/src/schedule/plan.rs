@@ -116,7 +116,7 @@ impl Plan {
         } else if theme == Theme::SplitRaces {
             // A move needs a node that lacks the shard.
             nodes = 4;
-        } else if matches!(theme, Theme::Sick | Theme::Distant | Theme::Commands | Theme::Slow) {
+        } else if matches!(theme, Theme::Sick | Theme::Distant | Theme::Commands | Theme::Pairs | Theme::Slow) {
             nodes = if nodes <= 3 { 3 } else { 5 };
         } else if matches!(theme, Theme::Credits | Theme::Service) {
             nodes = if nodes <= 5 { 3 } else { 4 };
@@ -257,9 +257,9 @@ impl Plan {
         self.theme == Theme::Distant
     }
 
-    /// Returns whether an operator's command meets the lasting fault.
+    /// Returns whether an operator's command meets lasting faults.
     pub fn tries_command(&self) -> bool {
-        self.theme == Theme::Commands
+        matches!(self.theme, Theme::Commands | Theme::Pairs)
     }
 
     /// Returns whether most nodes become too slow for the clients' deadline.

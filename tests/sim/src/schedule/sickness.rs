@@ -77,6 +77,11 @@ impl Sickness {
         }
     }
 
+    /// Returns a fault that spares the links to the clients, for a caller that chooses the victim.
+    pub(super) fn between_nodes(symptom: Symptom) -> Sickness {
+        Sickness { symptom, victim: Victim::Follower, affects_clients: false }
+    }
+
     /// Returns the actions, with delays in microseconds, that keep the fault on `sick` for `duration`. `others` are the
     /// other nodes, and a broken link leads to the first of them.
     pub fn actions(self, sick: MachineId, others: &[MachineId], duration: i64) -> Vec<(i64, Action)> {

@@ -116,6 +116,8 @@ pub enum Theme {
     Commands,
     /// Most nodes are too slow for the default deadline, and their status must name the cause. No seed draws this theme
     Slow,
+    /// An operator's command meets two lasting faults, and must leave the service no worse. No seed draws this theme
+    Pairs,
 }
 
 impl Theme {
@@ -149,7 +151,7 @@ impl Theme {
     pub(super) fn weights(self) -> Option<[u32; FaultKind::ALL.len()]> {
         let kinds: &[(FaultKind, u32)] = match self {
             Theme::Any => return None,
-            Theme::Sick | Theme::Distant | Theme::Commands | Theme::Slow => &[],
+            Theme::Sick | Theme::Distant | Theme::Commands | Theme::Pairs | Theme::Slow => &[],
             Theme::Usurpers => &[(FaultKind::StaleLeader, 4), (FaultKind::CutTwoWay, 1)],
             Theme::LateFrames => &[(FaultKind::Network, 5), (FaultKind::CutTwoWay, 1), (FaultKind::LateResponses, 3)],
             Theme::Nodes => {
@@ -268,7 +270,9 @@ impl Theme {
     pub(super) fn draw_options(self, random: &mut SmallRng) -> OptionMix {
         let (escrow, leases) = match self {
             Theme::Escrow | Theme::HandOvers | Theme::CrashLoop => (true, false),
-            Theme::Billing | Theme::Credits | Theme::Service | Theme::Commands | Theme::Slow => (false, false),
+            Theme::Billing | Theme::Credits | Theme::Service | Theme::Commands | Theme::Pairs | Theme::Slow => {
+                (false, false)
+            }
             Theme::Sick | Theme::Distant => (random.random_range(0..4) == 0, false),
             Theme::Leases => (random.random(), true),
             _ => [(false, false), (true, false), (true, false), (true, true), (false, true)][random.random_range(0..5)],
@@ -301,7 +305,7 @@ impl Theme {
             Theme::Floods => Workload::Flood,
             Theme::CrashLoop => Workload::Steady,
             Theme::Sick | Theme::Distant => Workload::Timed,
-            Theme::Commands | Theme::Slow => Workload::DefaultDeadline,
+            Theme::Commands | Theme::Pairs | Theme::Slow => Workload::DefaultDeadline,
             _ => Workload::Mixed,
         }
     }

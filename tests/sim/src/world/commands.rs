@@ -25,9 +25,9 @@ use crate::common::layout::MachineId;
 use crate::schedule::sickness::{Sickness, Symptom};
 
 /// The time in which a command gets its answer, in microseconds.
-const COMMAND_TIMEOUT_US: i64 = 10_000_000;
+pub(super) const COMMAND_TIMEOUT_US: i64 = 10_000_000;
 /// The time after the answer in which leaderships may still move, in microseconds.
-const SETTLE_US: i64 = 5_000_000;
+pub(super) const SETTLE_US: i64 = 5_000_000;
 
 /// The answer that a command must get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ impl World {
         let healthy = members.iter().filter(|(_, node)| *node != sick);
         let via = healthy.min_by_key(|(_, node)| (*node == target, *node == other_end)).expect("three nodes").0;
         self.keeps_drained_down = true;
-        let answer = self.send_and_wait(via, request);
+        let answer = self.send_and_wait(via, request, COMMAND_TIMEOUT_US);
         self.judge_answer(request, truth.expects(request, &state), answer.as_ref());
         let is_leaving = matches!((request, &answer), (Request::Remove(_), Some(Ok(()))));
         self.task = is_leaving.then_some(OperatorTask::Remove(machine, target));
@@ -115,7 +115,7 @@ impl World {
     }
 
     /// Draws a command that takes something away from `target`, or makes it a leader.
-    fn draw_command(&mut self, state: &ControlState, target: NodeId) -> Request {
+    pub(super) fn draw_command(&mut self, state: &ControlState, target: NodeId) -> Request {
         let shard = Vec::from_iter(state.shards_of(target)).choose(&mut self.random).copied();
         let free = state.nodes.keys().filter(|node| shard.is_some_and(|shard| !shard.replicas.contains(node)));
         let heir = Vec::from_iter(free).choose(&mut self.random).map(|heir| heir.0);
@@ -129,12 +129,17 @@ impl World {
         }
     }
 
-    fn send_and_wait(&mut self, via: MachineId, request: Request) -> Option<Result<(), Status>> {
+    pub(super) fn send_and_wait(
+        &mut self,
+        via: MachineId,
+        request: Request,
+        timeout_us: i64,
+    ) -> Option<Result<(), Status>> {
         self.shared.trace.line(format_args!("the operator sends {request:?} to machine {via}"));
         let (node, answer) = (self.shared.nodes.get(via)?, Arc::new(OnceLock::new()));
         let slot = Arc::clone(&answer);
         self.machines[via].spawn(async move { _ = slot.set(call_admin(node, request).await) });
-        self.run_until(COMMAND_TIMEOUT_US, |_| answer.get().is_some());
+        self.run_until(timeout_us, |_| answer.get().is_some());
         answer.get().cloned()
     }
 

@@ -19,6 +19,7 @@ mod lasting;
 mod nemesis;
 mod operator;
 mod overrides;
+mod pairs;
 #[cfg(test)]
 mod placement_tests;
 mod plans;
@@ -248,6 +249,7 @@ impl World {
         match self.plan.sickness {
             Some(sickness) if self.plan.tries_command() => self.run_command(sickness),
             Some(sickness) => self.run_sick(sickness),
+            None if self.plan.tries_command() => self.run_pair(),
             None if self.plan.slows_cluster() => self.run_slow(),
             None if self.plan.is_distant() => self.run_distant(),
             None => self.run_strikes(),

@@ -188,6 +188,12 @@ impl World {
                 self.shared.net.set_firewalled(machine_id, true);
                 self.schedule(duration, Action::RemoveFirewall(machine_id));
             }
+            Action::BlockOutgoingCalls(machine_id, duration) => {
+                trace.line(format_args!("machine {machine_id} cannot call other nodes"));
+                for other in self.node_machines().into_iter().filter(|other| *other != machine_id) {
+                    self.shared.net.misresolve(machine_id, other, None, self.now + duration);
+                }
+            }
             Action::RemoveFirewall(machine_id) => {
                 trace.line(format_args!("the firewall of machine {machine_id} is removed"));
                 self.shared.net.set_firewalled(machine_id, false);

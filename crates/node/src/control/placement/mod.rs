@@ -24,6 +24,7 @@
 
 mod backoff;
 pub(crate) mod growth;
+pub(crate) mod headroom;
 mod leaders;
 pub(crate) mod load;
 pub(crate) mod pool;

@@ -365,7 +365,7 @@ impl Planner<'_> {
     }
 
     /// Returns the memory that `node` reports, or else that of the smallest node.
-    fn state_bytes(&self, node: NodeId) -> u64 {
+    pub(super) fn state_bytes(&self, node: NodeId) -> u64 {
         let smallest = || self.nodes.keys().filter_map(|other| self.reported_bytes(*other)).min();
         self.reported_bytes(node).or_else(smallest).unwrap_or(0)
     }

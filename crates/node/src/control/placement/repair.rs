@@ -42,8 +42,11 @@ pub(crate) struct Shortage {
     pub(crate) lacks_memory: bool,
 }
 
-/// The code of the warning of a node that can store nothing.
+/// The codes of the warnings of a node that can store nothing.
 pub(crate) const DISK_HUNG: &str = "disk_hung";
+pub(crate) const DISK_FULL: &str = "disk_full";
+/// The code of the warning of a node that will soon be unable to store entries.
+pub(crate) const DISK_NEARLY_FULL: &str = "disk_nearly_full";
 
 /// Returns whether the node's replicas count toward no quorum.
 pub(crate) fn is_down(node: &v1::NodeStatus) -> bool {

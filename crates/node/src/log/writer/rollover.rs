@@ -34,6 +34,7 @@ impl Writer {
             // The preallocated file is missing or too small. If the disk was full earlier, it may have space now.
             None => self.await_spare(min_size).await?,
         };
+        self.shared.waits_for_space.store(false, Ordering::Relaxed);
         // Encode the group states only now, because more may have been purged during the wait.
         let (segment, bytes) = (self.head.segment.next(), self.encode_next_start(spare.size));
         self.head = self.shared.counters.blocked_on(start_segment(&self.shared.disk, spare, segment, bytes)).await?;
@@ -66,7 +67,6 @@ impl Writer {
     /// necessary. The log stays intact during the wait, and appends wait too.
     async fn await_spare(&mut self, min_size: u64) -> Result<Spare, LogError> {
         let size = min_size.max(self.shared.settings.segment_bytes.into());
-        let mut is_logged = false;
         loop {
             // Wait for a pending unlink, so that the log gets the freed space before any other writer does.
             self.finish_unlink().await?;
@@ -89,7 +89,7 @@ impl Writer {
                     result => return result,
                 }
             }
-            if !std::mem::replace(&mut is_logged, true) {
+            if !self.shared.waits_for_space.swap(true, Ordering::Relaxed) {
                 let node = self.shared.identity.node.0;
                 tracing::error!(node, %error, "the log is waiting for disk space");
             }

@@ -34,7 +34,7 @@ use super::Node;
 use super::candidate::{Candidate, identify};
 use super::member::RunningMember;
 use super::member_file::{MemberFile, same_nodes};
-use super::spec::{ClusterSpec, ensure_matches_existing, parse_spec};
+use super::spec::{ClusterSpec, ensure_matches_existing, parse_spec, with_settings};
 use crate::caps;
 use crate::control::ControlCommand;
 use crate::identity::{ClusterId, Identity};
@@ -47,7 +47,10 @@ pub(super) async fn create_cluster(
 ) -> Result<v1::ClusterInitResponse, Status> {
     let deadline = Instant::now() + caps::BOOTSTRAP_TIMEOUT;
     let requested = request.clone();
-    let spec = parse_spec(request).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    // An existing cluster is compared with the request below.
+    let is_new = node.member().is_none_or(|member| !member.state().is_initialized());
+    let request = if is_new { with_settings(request, &node.forming.settings) } else { Ok(request) };
+    let spec = request.and_then(parse_spec).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let own = node.advertise();
     match node.member() {
         Some(member) => ensure_own_cluster(&own, &member, &spec)?,

@@ -17,11 +17,11 @@ use super::RunningMember;
 use super::recovery::saved_state;
 use crate::clock::lag;
 use crate::control::placement::pool;
-use crate::control::placement::repair::DISK_HUNG;
+use crate::control::placement::repair::{DISK_FULL, DISK_HUNG};
 use crate::disk::Files;
 use crate::metrics::{MemberReading, ShardMetrics};
 use crate::mutex::locked;
-use crate::node::disk_guard::{SyncSample, log_slow_disk};
+use crate::node::disk_guard::{SyncSample, log_slow_disk, refuses_files};
 use crate::node::member_file::MemberFile;
 use crate::node::replica::{Replica, status_to_wire};
 use crate::raft::{config, snapshots};
@@ -162,7 +162,11 @@ impl RunningMember {
         let hung = self.log.is_hung().then(|| {
             NodeProblem::new(DISK_HUNG, "its disk hangs, so it counts toward no quorum", "check or replace the disk")
         });
-        let others = [hung, skew, isolated, stops, starting, self.fitness().warning()];
+        let full = self.log.waits_for_space().then(|| {
+            let summary = "its log waits for disk space, so it stores no entry and counts toward no quorum";
+            NodeProblem::new(DISK_FULL, summary, "free space or inodes on its disk, and it resumes by itself")
+        });
+        let others = [hung, full, skew, isolated, stops, starting, self.fitness().warning()];
         locked(&self.disk_guard).warnings().chain(others.into_iter().flatten()).collect()
     }
 
@@ -214,9 +218,14 @@ impl RunningMember {
             if let Some(space) = space {
                 let syncs =
                     SyncSample { slowest: self.log.slowest_sync(), sustained: self.log.sustained_sync_latency() };
+                // The log tries again only when it needs the next segment, so its failure may be out of date.
+                let is_suspect = self.log.is_out_of_space() && space.free >= caps::DISK_RESERVE_BYTES;
+                let is_refusing =
+                    is_suspect && self.env.disk.run(|files| Ok(refuses_files(files))).await.is_ok_and(|it| it);
                 let (had_space, has_space, slow) = {
                     let mut guard = locked(&self.disk_guard);
                     let had_space = guard.has_space();
+                    guard.set_refuses_files(is_refusing);
                     guard.record_sample(space, transient, syncs);
                     (had_space, guard.has_space(), guard.take_slow_report(Instant::now()))
                 };

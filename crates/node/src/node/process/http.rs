@@ -7,6 +7,7 @@ use tokio::net::TcpListener;
 
 use crate::node::Node;
 use crate::node::failure::Failure;
+use crate::services::Cluster as _;
 use crate::settings::{Config, Settings};
 use crate::tls::NodeTls;
 use crate::{caps, server};
@@ -39,12 +40,13 @@ pub(super) fn serve(
 ) -> Result<Embedded, Failure> {
     // A load balancer should avoid a node that is much slower than the majority.
     let is_fast = |node: &Node| node.member().is_none_or(|member| !member.fitness().delays_callers());
-    let node = node.me.clone();
+    let (node, watched) = (node.me.clone(), node.me.clone());
     let is_ready = Arc::new(move || node.upgrade().is_some_and(|node| node.is_serving() && is_fast(&node)));
     let is_local = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
     let endpoints = vec![settings.advertise.clone()];
     let api = Embedded::start(listener, endpoints, tls.certificates().cloned(), limits.http, is_ready)
-        .map_err(|error| error.to_string())?;
+        .map_err(|error| error.to_string())?
+        .with_freshness(move || watched.upgrade().is_some_and(|node| node.is_up_to_date()));
     tracing::info!(url = api.url(), "serving the HTTP API");
     if !is_local && !tls.is_auth_required() {
         tracing::warn!("anyone who can reach the HTTP API can use it without a token, with all rights");

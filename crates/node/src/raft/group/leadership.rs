@@ -38,7 +38,7 @@ pub(super) struct Successor {
     pub(super) is_lagging: bool,
     rank: Rank,
     /// The number of entries that the voter is not known to have.
-    missing_entries: u64,
+    pub(super) missing_entries: u64,
     pub(super) node: NodeId,
     verdict: Verdict,
 }

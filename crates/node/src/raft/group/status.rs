@@ -6,10 +6,10 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::RaftStateMachine;
 use openraft_rt::Instant as _;
-use quorate_core::{Index, NodeId, Term};
+use quorate_core::{Index, Micros, NodeId, Term};
 
 use super::Group;
-use super::leadership::Leadership;
+use super::leadership::{Leadership, Successor};
 use crate::raft::snapshots::SnapshotHandle;
 use crate::raft::types::{LogId, TypeConfig};
 
@@ -37,6 +37,10 @@ pub struct GroupStatus {
     pub voters_since: (Term, Index),
     /// On the leader: the other voters that have not responded recently or are far behind. Empty on other nodes.
     pub lagging: Vec<NodeId>,
+    /// On the leader: the time that other voters need to acknowledge an entry, as far as it knows.
+    pub latencies: Vec<(NodeId, Micros)>,
+    /// True if another node has recently called this replica as the group's leader.
+    pub follows_leader: bool,
     /// The error that stopped the group, if any.
     pub problem: Option<String>,
 }
@@ -52,19 +56,29 @@ where
         if leadership.is_self {
             return self.has_lease(leadership.term);
         }
-        let timeout = Duration::from_millis(self.raft.config().election_timeout_max);
+        let has_contact = self.has_leader_contact();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let has_contact = metrics.last_leader_contact.is_some_and(|at| at.elapsed() < timeout);
         // A new leader knows what is committed only once an entry of its own term is.
         let committed = metrics.cluster_committed.filter(|id| id.leader_id.term == metrics.current_term);
         has_contact && committed.is_some() && metrics.last_applied >= committed
+    }
+
+    /// Returns whether a leader has called this replica within an election timeout.
+    fn has_leader_contact(&self) -> bool {
+        let timeout = Duration::from_millis(self.raft.config().election_timeout_max);
+        self.raft.metrics().borrow_watched().last_leader_contact.is_some_and(|at| at.elapsed() < timeout)
     }
 
     /// Returns the status of this replica.
     pub fn status(&self) -> GroupStatus {
         let leadership = *self.leadership.borrow();
         let successors = if leadership.is_self { self.successors() } else { Vec::new() };
+        let latency = |voter: &Successor| {
+            let (node, is_behind, now) = (voter.node, voter.missing_entries > 0, self.lease.now());
+            Some((node, self.lease.with_entries(leadership.term, |entries| entries.latency(node, is_behind, now))??))
+        };
+        let follows_leader = leadership.leader.is_some_and(|leader| leader != self.me) && self.has_leader_contact();
         let (log_bytes, metrics) = (self.log.bytes(), self.raft.metrics());
         let metrics = metrics.borrow_watched();
         let memberships = [&metrics.membership_config, &metrics.committed_membership_config];
@@ -82,6 +96,8 @@ where
             voters: voters.into_iter().collect(),
             voters_since: membership_id
                 .map_or_else(Default::default, |id| (Term(id.leader_id.term), Index(id.index()))),
+            latencies: successors.iter().filter_map(latency).collect(),
+            follows_leader,
             lagging: successors
                 .into_iter()
                 .filter(|successor| successor.is_lagging)

@@ -133,6 +133,9 @@ impl Peer {
         drop(request);
         let permit = if is_empty { None } else { self.transport.room(self.to, body.len()).await };
         let (lease, to, sent) = (self.lease.clone(), self.to, self.lease.now());
+        if !is_empty {
+            lease.with_entries(term, |entries| entries.record_send(to, sent));
+        }
         let answer = self.call(Kind::Append, body, timeout);
         let recoveries = is_empty.then(|| self.recoveries.clone());
         async move {
@@ -146,6 +149,9 @@ impl Peer {
                 let result = response.into_result(prev, last).map_err(decode_error)?;
                 if result.is_ok() {
                     lease.accepted(term, to, sent, patience);
+                    if !is_empty {
+                        lease.with_entries(term, |entries| entries.record_answer(to, sent, lease.now()));
+                    }
                 }
                 Ok(result)
             });

@@ -27,6 +27,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Extensions, HeaderMap, Request, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use quorate_http::unserved::{NotServed, Reason};
 use quorate_proto::NODE;
 use tonic::Status;
 use tonic::body::Body;
@@ -127,7 +128,10 @@ where
                 if let Some(caller) = caller {
                     caller.note_rejection();
                 }
-                Ok(refused.into_http())
+                let mut response = refused.into_http();
+                let reason = if slot_permits { Reason::Overloaded } else { Reason::ConnectionLimit };
+                NotServed::mark(&mut response, reason, format!("from {from}"));
+                Ok(response)
             }
             .boxed();
         }

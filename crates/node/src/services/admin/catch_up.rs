@@ -43,6 +43,12 @@ pub(crate) enum Freshness {
 }
 
 impl Freshness {
+    /// Judges a report to which `answered` of `all` nodes have contributed. A node that reaches only a minority may be the
+    /// one that is cut off.
+    pub(crate) fn of_answers(answered: usize, all: usize) -> Freshness {
+        if answered * 2 < all { Freshness::Stale } else { Freshness::Current }
+    }
+
     /// Labels the outcome of a stale read, so that the caller prefers another node's.
     pub(crate) fn label<A>(self, mut outcome: Result<Response<A>, Status>) -> Result<Response<A>, Status> {
         if self == Freshness::Stale {

@@ -1,22 +1,25 @@
-//! Operator commands that remove or drain nodes, move replicas, and transfer leadership.
+//! Operator commands that remove nodes, move replicas, and transfer leadership.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use prost::Message;
 use quorate_core::{GroupId, NodeId, ShardId};
+use quorate_proto::trailers;
 use quorate_proto::v1::control_reply::Reply;
 use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::time::Instant;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use super::audit::commit_audited;
-use super::change::{commit_command, unknown_outcome};
+use super::change::commit_command;
 use super::cluster::Cluster;
 use super::status::query_status;
 use crate::caps;
 use crate::control::command::node_from_wire;
 use crate::control::majority::{Harm, Majority};
+use crate::control::placement::headroom::{TooSmall, ensure_move_fits, ensure_removal_fits};
 use crate::control::placement::repair::is_down;
 use crate::control::{ControlCommand, ControlState};
 use crate::transport::CallError;
@@ -27,7 +30,8 @@ pub(super) async fn remove(
     request: v1::NodeRemoveRequest,
     entry: &v1::AuditEntry,
     timeout: Duration,
-) -> Result<(), Status> {
+) -> Result<v1::NodeRemoveResponse, Status> {
+    let mut response = v1::NodeRemoveResponse::default();
     let v1::NodeRemoveRequest { node, heir, undo } = request;
     let (node, deadline) = (NodeId(node), Instant::now() + timeout);
     let command = ControlCommand::RemoveNode { node, heir: node_from_wire(heir), undo };
@@ -39,11 +43,20 @@ pub(super) async fn remove(
         leaving.apply(command.clone());
         // The rebalancer tests each move again, so a removal need not fail because a silent node delays the status.
         let status = tokio::time::timeout(timeout / 2, query_status(cluster)).await.unwrap_or_default();
-        ensure_removable(&leaving, &status, node).map_err(|(group, harm)| {
-            Status::failed_precondition(format!("cannot remove {node}: {} {harm}", group_name(group)))
-        })?;
+        ensure_removable(&leaving, &status, node)
+            .map_err(|(group, harm)| harmful(harm, format!("cannot remove {node}: {} {harm}", group_name(group))))?;
+        match ensure_removal_fits(&leaving, &status, node) {
+            Err(lack) if is_up(&status, node) => return Err(final_refusal(format!("cannot remove {node}: {lack}"))),
+            // A shard that is short of memory is better than one that is short of a replica.
+            Err(TooSmall(heir)) => response.short_of_memory = heir.0,
+            Ok(()) => {}
+        }
     }
-    outcome(commit_audited(cluster, command, entry, true, deadline).await)
+    outcome(commit_audited(cluster, command, entry, true, deadline).await).map(|()| response)
+}
+
+fn is_up(status: &v1::ClusterStatusResponse, node: NodeId) -> bool {
+    status.nodes.iter().any(|one| one.id == node.0 && !is_down(one))
 }
 
 /// Fails if a group would serve worse whichever nodes took the place of `node`, which is leaving in `state`. If no node
@@ -53,8 +66,11 @@ fn ensure_removable(
     status: &v1::ClusterStatusResponse,
     node: NodeId,
 ) -> Result<(), (GroupId, Harm)> {
-    let is_up = |node: NodeId| status.nodes.iter().any(|one| one.id == node.0 && !is_down(one));
+    let is_up = |node: NodeId| is_up(status, node);
     for group in Majority::on(status, node) {
+        if group.lacks_evidence() {
+            return Err((group.id(), Harm::NoEvidence));
+        }
         let voters = group.voters();
         let others = || voters.iter().copied().filter(|voter| *voter != node);
         let free = || state.live_members().map(|member| member.id).filter(|member| !voters.contains(member));
@@ -100,14 +116,21 @@ pub(super) async fn move_shard(
     let mut replicas = info.replicas.clone();
     replicas[at] = to;
     if !is_move_back {
-        let refuse = |why| Status::failed_precondition(format!("cannot move the replica of {shard}: {why}"));
+        let refusal = |why: String| format!("cannot move the replica of {shard}: {why}");
         let status = query_status(cluster).await;
         // A move to an unreachable node would stay in progress until the node returns, and would block other moves.
         if let Some(problem) = unreachable(&status, to) {
-            return Err(refuse(format!("{to} is unreachable ({problem}); start it first")));
+            return Err(Status::failed_precondition(refusal(format!(
+                "{to} is unreachable ({problem}); start it first"
+            ))));
         }
         if let Some(group) = Majority::of(&status, shard.into()) {
-            group.ensure_can_change_to(&replicas).map_err(|harm| refuse(format!("the shard {harm}")))?;
+            group
+                .ensure_can_change_to(&replicas)
+                .map_err(|harm| harmful(harm, refusal(format!("the shard {harm}"))))?;
+        }
+        if is_up(&status, from) {
+            ensure_move_fits(state, &status, shard, to).map_err(|lack| final_refusal(refusal(lack.to_string())))?;
         }
     }
     outcome(commit_audited(cluster, ControlCommand::PlaceShard(shard, replicas), entry, true, deadline).await)
@@ -201,92 +224,19 @@ async fn call_leader(
     Ok(matches!(reply.reply, Some(Reply::Done(true))))
 }
 
-/// Asks a node to transfer its leaderships and shut down.
-pub(super) async fn drain(
-    cluster: &dyn Cluster,
-    state: &ControlState,
-    request: &v1::NodeDrainRequest,
-) -> Result<(), Status> {
-    let node = NodeId(request.node);
-    if !state.nodes.contains_key(&node) {
-        return Err(Status::not_found(format!("the cluster has no {node}; list the nodes to see their IDs")));
-    }
-    if Some(node) == cluster.me() {
-        return stop(cluster, request.force).await.map_err(|error| Status::failed_precondition(error.to_string()));
-    }
-    let response =
-        cluster.call(node, Kind::Drain, vec![u8::from(request.force)].into(), 3 * caps::STATUS_TIMEOUT).await;
-    response.map(drop).map_err(|error| match error {
-        CallError::Remote { problem, .. } => Status::failed_precondition(problem),
-        CallError::Lost { .. } => unknown_outcome(&error.to_string()),
-        CallError::Unreachable { .. } | CallError::WrongPeer { .. } => Status::unavailable(error.to_string()),
-    })
-}
-
-/// A drain was rejected because `group` needs `node`.
-#[derive(Debug, thiserror::Error)]
-#[error("without {node}, {} {harm}, or force the drain with `--force`{}", group_name(*.group), absent_note(.absent))]
-pub(crate) struct QuorumLoss {
-    node: NodeId,
-    group: GroupId,
-    harm: Harm,
-    absent: Vec<NodeId>,
-}
-
-fn absent_note(absent: &[NodeId]) -> String {
-    let names = Vec::from_iter(absent.iter().map(NodeId::to_string));
-    if names.is_empty() { String::new() } else { format!(" (down, lagging or stopping: {})", names.join(", ")) }
-}
-
 pub(crate) fn group_name(group: GroupId) -> String {
     group.shard().map_or("the control group".to_owned(), |shard| format!("shard {}", shard.0))
 }
 
-/// Shuts this node down, unless `force` is unset and a group would serve worse without it.
-///
-/// The node announces that it is stopping before it checks the quorums. If two nodes are drained concurrently, at least
-/// one therefore sees the other's announcement.
-///
-/// # Errors
-///
-/// Fails with the group that needs this node.
-pub(crate) async fn stop(cluster: &dyn Cluster, force: bool) -> Result<(), QuorumLoss> {
-    let mut guard = StoppingGuard::announce(cluster);
-    if !force && let Some(node) = cluster.me() {
-        for group in Majority::on(&query_status(cluster).await, node) {
-            if let Err(harm) = group.ensure_can_spare(node) {
-                return Err(QuorumLoss { node, group: group.id(), harm, absent: group.absent_besides(node) });
-            }
-            if quorate_core::planted!(DrainTestsFirstGroup) {
-                break;
-            }
-        }
-    }
-    guard.confirmed = true;
-    cluster.drain();
-    Ok(())
+/// Returns the refusal of a step that would do `harm`. The caller asks another node only if this one lacks the evidence.
+pub(super) fn harmful(harm: Harm, message: String) -> Status {
+    if harm == Harm::NoEvidence { Status::failed_precondition(message) } else { final_refusal(message) }
 }
 
-/// Announces in this node's status that it is stopping. Dropping the guard withdraws the announcement unless
-/// `confirmed` is set, which also covers a request that is canceled midway.
-struct StoppingGuard<'a> {
-    cluster: &'a dyn Cluster,
-    confirmed: bool,
-}
-
-impl<'a> StoppingGuard<'a> {
-    fn announce(cluster: &'a dyn Cluster) -> Self {
-        cluster.say_it_stops(true);
-        StoppingGuard { cluster, confirmed: false }
-    }
-}
-
-impl Drop for StoppingGuard<'_> {
-    fn drop(&mut self) {
-        if !self.confirmed {
-            self.cluster.say_it_stops(false);
-        }
-    }
+fn final_refusal(message: String) -> Status {
+    let mut refusal = Status::failed_precondition(message);
+    refusal.metadata_mut().insert(trailers::REASON, MetadataValue::from_static(trailers::HARMFUL));
+    refusal
 }
 
 /// Commits an idempotent command. A conflict is reported as `FAILED_PRECONDITION`.

@@ -11,6 +11,7 @@ mod certificates;
 pub(crate) mod change;
 mod cluster;
 mod credits;
+pub(super) mod drain;
 mod history;
 pub(crate) mod members;
 mod plans;
@@ -148,6 +149,12 @@ impl<C: Cluster> Admin<C> {
         ensure_allowed(&state, feature).map(|()| state)
     }
 
+    /// Returns `refusal`, unless it says that a node or replica does not exist, and this node's state may be out of date.
+    fn unless_stale(&self, refusal: Status) -> Status {
+        let is_from_state = matches!(refusal.code(), Code::NotFound | Code::InvalidArgument);
+        if is_from_state && !self.cluster.is_up_to_date() { catch_up::unconfirmed(&refusal) } else { refusal }
+    }
+
     /// Returns the audit entry of an action that `request` asks for.
     fn entry<Q>(&self, request: &Request<Q>, action: Action, target: String, detail: String) -> v1::AuditEntry {
         Access::of(request.extensions()).entry(action, target, detail, self.cluster.now())
@@ -252,7 +259,9 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         if let Some(state) = self.cluster.state() {
             check_cluster_id(&state.name, state.cluster(), request.metadata())?;
         }
-        Ok(self.respond(self.status_for(&Access::of(request.extensions())).await))
+        let status = self.status_for(&Access::of(request.extensions())).await;
+        let answered = status.nodes.iter().filter(|node| node.reachable).count();
+        Freshness::of_answers(answered, status.nodes.len()).label(Ok(self.respond(status)))
     }
 
     async fn policy_apply(
@@ -321,8 +330,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         let action = if undo { Action::NodeKeep } else { Action::NodeRemove };
         let detail = if heir == 0 { String::new() } else { format!("replaced by {}", NodeId(heir)) };
         let entry = self.entry(&request, action, NodeId(node).to_string(), detail);
-        members::remove(&*self.cluster, request.into_inner(), &entry, timeout).await?;
-        Ok(self.respond(v1::NodeRemoveResponse {}))
+        Ok(self.respond(members::remove(&*self.cluster, request.into_inner(), &entry, timeout).await?))
     }
 
     async fn node_drain(
@@ -333,7 +341,8 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         let v1::NodeDrainRequest { node, force } = *request.get_ref();
         let detail = if force { "forced" } else { "" }.to_owned();
         let pending = self.pending_entry(&request, Action::NodeDrain, NodeId(node).to_string(), detail);
-        let outcome = members::drain(&*self.cluster, &state, &request.into_inner()).await;
+        let outcome =
+            drain::drain(&*self.cluster, &state, &request.into_inner()).await.map_err(|it| self.unless_stale(it));
         pending.finish(self.cluster.clone(), outcome, Code::Unknown).await?;
         Ok(self.respond(v1::NodeDrainResponse {}))
     }
@@ -347,7 +356,9 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         let v1::ShardMoveRequest { shard, from, to } = *request.get_ref();
         let detail = format!("from {} to {}", NodeId(from), NodeId(to));
         let entry = self.entry(&request, Action::ShardMove, members::group_name(GroupId(shard)), detail);
-        members::move_shard(&*self.cluster, &state, &request.into_inner(), &entry, timeout).await?;
+        members::move_shard(&*self.cluster, &state, &request.into_inner(), &entry, timeout)
+            .await
+            .map_err(|it| self.unless_stale(it))?;
         Ok(self.respond(v1::ShardMoveResponse {}))
     }
 
@@ -359,7 +370,8 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         let v1::LeaderTransferRequest { shard, to } = *request.get_ref();
         let detail = format!("to {}", NodeId(to));
         let pending = self.pending_entry(&request, Action::LeaderTransfer, members::group_name(GroupId(shard)), detail);
-        let outcome = members::transfer(&*self.cluster, &request.into_inner()).await;
+        let outcome =
+            members::transfer(&*self.cluster, &request.into_inner()).await.map_err(|it| self.unless_stale(it));
         pending.finish(self.cluster.clone(), outcome, Code::Aborted).await?;
         Ok(self.respond(v1::LeaderTransferResponse {}))
     }
@@ -371,6 +383,14 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::SnapshotSaveRequest>,
     ) -> Result<Response<Self::SnapshotSaveStream>, Status> {
         self.confirmed_state(&request).await?;
+        // Once the stream has started, the caller can no longer go to another node.
+        let is_suspect = !self.cluster.is_up_to_date() || self.cluster.status().broken_links.len() > 1;
+        if is_suspect && self.query_status().await.control.is_some_and(|control| control.leader == 0) {
+            return Err(Status::unavailable(
+                "cannot back up the cluster: this node reaches no quorum of the control group; ask another node, or start \
+                 the others",
+            ));
+        }
         let timeout = handler_timeout(request.metadata(), caps::BACKUP_QUORUM_TIMEOUT);
         let slot = self.backup_slots.take(remote_address(request.extensions())).ok_or_else(|| {
             // UNAVAILABLE makes a client with other endpoints try those next.

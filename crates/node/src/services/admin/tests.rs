@@ -440,7 +440,7 @@ async fn unknown_shards_and_nodes_get_the_documented_status_codes() {
 async fn canceled_drain_withdraws_the_stopping_flag() {
     let cluster = fake_cluster(Some(ME));
     cluster.silent.lock().unwrap().push(LEADER);
-    let asked = tokio::time::timeout(Duration::from_millis(100), members::stop(&*cluster, false)).await;
+    let asked = tokio::time::timeout(Duration::from_millis(100), drain::stop(&*cluster, false)).await;
     assert!(asked.is_err(), "the drain should still be waiting for the silent node's status");
     assert!(!cluster.status().stops);
 }

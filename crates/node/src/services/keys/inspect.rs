@@ -11,6 +11,7 @@ use tonic::Status;
 use crate::caps;
 use crate::control::ControlState;
 use crate::hot_keys::{Counts, HotKeys, Summary};
+use crate::services::admin::catch_up::Freshness;
 use crate::services::forward::errors::mismatch;
 use crate::services::forward::{Forwarder, Repeat, Served, ServiceCall, ShardLeader};
 use crate::services::ingress::error;
@@ -35,6 +36,9 @@ impl ServiceCall {
         let by_denials = request.denied;
         let nodes = self.state.members().map(|node| node.id).collect();
         let (replies, unreachable) = self.ask_each(nodes, self.request(keys_call::Call::HotKeys(request))).await;
+        if Freshness::of_answers(replies.len(), replies.len() + unreachable.len()) == Freshness::Stale {
+            self.label_stale();
+        }
 
         let parts: Vec<Summary> =
             replies.iter().filter_map(|reply| reply.hot_keys.as_ref()).map(Summary::from_wire).collect();

@@ -18,6 +18,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Limits, Reply};
 use crate::caps;
+use crate::metrics::reason_of_status;
 use crate::services::admin::Cluster;
 
 /// The metadata and extensions of a batch, for one of its calls.
@@ -55,7 +56,7 @@ fn result<A: Message>(reply: Reply<A>) -> v1::BatchedResult {
 
 impl<C: Cluster> Limits<C> {
     async fn run_batched(self, head: Head, method: Option<Method>) -> v1::BatchedResult {
-        match method {
+        let result = match method {
             Some(Method::Check(request)) => result(self.check(head.with(request)).await),
             Some(Method::Reserve(request)) => result(self.reserve(head.with(request)).await),
             Some(Method::Refund(request)) => result(self.refund(head.with(request)).await),
@@ -80,7 +81,13 @@ impl<C: Cluster> Limits<C> {
                 result(requests_server::Requests::give_up(&self, head.with(request)).await)
             }
             None => result::<()>(Err(Status::unimplemented("this node does not know the call; upgrade it"))),
+        };
+        let unserved = self.forwarder.ingress.unserved();
+        match reason_of_status(result.code.into(), &result.reason, &result.message) {
+            Some(reason) => unserved.add(reason, 1, &result.message),
+            None => unserved.add_served(1),
         }
+        result
     }
 }
 

@@ -50,7 +50,9 @@ pub(crate) fn run_seeds(args: &Args, started: Instant) -> bool {
         _ if args.partial || is_narrowed || summary.seeds < COVERAGE_SEEDS || is_interrupted() => None,
         None => Some(summary.shortfalls()),
         Some(Theme::Credits) => Some(summary.missing(Fault::needs_credits)),
-        Some(Theme::Commands) => Some(summary.missing(Fault::needs_commands)),
+        Some(Theme::Commands | Theme::Pairs) => {
+            Some(summary.missing(|fault| matches!(fault, Fault::CommandAccepted | Fault::CommandRefused)))
+        }
         Some(Theme::Service) => Some(summary.service_shortfalls()),
         Some(_) => None,
     };

@@ -282,3 +282,21 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn replacement_needs_the_memory_for_the_enforced_state() {
+    let fits = |flood: fn(&mut Pooled), heir_bytes| {
+        let mut pooled = Pooled::new(64 * MIB);
+        flood(&mut pooled);
+        pooled.cluster.join(4);
+        pooled.state_bytes[3] = heir_bytes;
+        let (status, mut state) = (pooled.status(), pooled.cluster.state.clone());
+        let moved = headroom::ensure_move_fits(&state, &status, ShardId(1), NodeId(4)).is_ok();
+        state.apply(ControlCommand::RemoveNode { node: NodeId(3), heir: Some(NodeId(4)), undo: false });
+        (moved, headroom::ensure_removal_fits(&state, &status, NodeId(3)).is_ok())
+    };
+    let enforced: fn(&mut Pooled) = |pooled| _ = pooled.flood(Budget::Keys, 3);
+    assert_eq!([64, 32, 8].map(|mib| fits(enforced, mib * MIB)), [(true, true), (true, false), (false, false)]);
+    assert_eq!(fits(|pooled| pooled.flood_in_shadow(Budget::Keys), 8 * MIB), (true, true));
+    assert_eq!(fits(|_| {}, 8 * MIB), (true, true));
+}
