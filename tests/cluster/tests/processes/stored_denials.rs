@@ -56,7 +56,8 @@ async fn assert_remedies_serve(client: &Client, admin: &Admin) {
             .also(policy, constant(key.clone()))
             .request_id(move |_: &Parts| Some(RequestId::new("order").retry(shard == 1)));
         let service = layer.layer(service_fn(async |_: Request<()>| Ok::<_, Infallible>(Response::new(()))));
-        let status = async || service.clone().oneshot(Request::new(())).await.unwrap().status();
+        let status =
+            async || service.clone().oneshot(Request::new(())).await.expect("the service never fails").status();
 
         match remedy {
             Remedy::TopUp => {}
