@@ -148,6 +148,7 @@ tests:
       - {series: 'quorate_advice{job="quorate", instance="a", code="deadlines_missed_disk"}', values: 1x10}
       - {series: 'quorate_advice{job="quorate", instance="b", code="deadlines_missed_disk"}', values: 1x10}
       - {series: 'quorate_advice{job="quorate", instance="c", code="deadlines_missed_load"}', values: 1 stale}
+      - {series: 'quorate_advice{job="quorate-eu", instance="a", code="deadlines_missed_unknown"}', values: 1x10}
       - {series: 'quorate_advice{job="quorate", instance="a", code="credentials_refused"}', values: 1x10}
       - {series: 'quorate_advice{job="quorate", instance="a", code="token_expiring"}', values: 1x10}
       - {series: 'quorate_time_behind_seconds{job="quorate", instance="a"}', values: 7200x10}
@@ -160,11 +161,14 @@ tests:
         exp_alerts:
           - exp_labels: {job: quorate, cause: disk, severity: critical}
             exp_annotations: {summary: "Checks miss their deadlines. Likely cause: disk"}
+          - exp_labels: {job: quorate-eu, cause: unknown, severity: critical}
+            exp_annotations: {summary: "Checks miss their deadlines. Likely cause: unknown"}
       - alertname: QuorateCredentialsRefused
         eval_time: 3m
         exp_alerts:
           - exp_labels: {job: quorate, severity: critical}
-            exp_annotations: {summary: "A known caller is refused, because its credentials have expired or were revoked"}
+            exp_annotations: &credentials
+              summary: A known caller is refused, because its credentials have expired, were revoked or lack a right
       - alertname: QuorateTokenExpires
         eval_time: 6m
         exp_alerts:
@@ -343,3 +347,219 @@ tests:
             exp_annotations: {summary: Gateway g gets no decision from the cluster for some or all checks}
       - {alertname: QuorateGatewayCannotDecide, eval_time: 4m, exp_alerts: *cannot_decide}
       - {alertname: QuorateGatewayCannotDecide, eval_time: 5m, exp_alerts: []}
+
+  - name: each fault has its alert, which fires after two minutes and resolves at once
+    interval: 15s
+    input_series:
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="uncommitted", fault="cluster"}
+        values: 0x3 1x15 0x8
+      - series: quorate_unserved_lasting{job="quorate", instance="b", port="http", reason="connection_limit", fault="cluster"}
+        values: 0x3 1x15 0x8
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="certificate_expired", fault="credentials"}
+        values: 0x3 1x15 0x8
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="http", reason="unknown_policy", fault="caller"}
+        values: 0x3 1x15 0x8
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="internal", fault="cluster"}
+        values: 0x28
+    alert_rule_test:
+      - {alertname: QuorateRefuses, eval_time: 2m45s, exp_alerts: []}
+      - {alertname: QuorateCredentialsRefused, eval_time: 2m45s, exp_alerts: []}
+      - {alertname: QuorateCallerErrors, eval_time: 2m45s, exp_alerts: []}
+      - alertname: QuorateRefuses
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: quorate, reason: uncommitted, severity: critical}
+            exp_annotations: {summary: "Nodes refuse checks: uncommitted"}
+          - exp_labels: {job: quorate, reason: connection_limit, severity: critical}
+            exp_annotations: {summary: "Nodes refuse checks: connection_limit"}
+      - alertname: QuorateCredentialsRefused
+        eval_time: 3m
+        exp_alerts:
+          - {exp_labels: {job: quorate, severity: critical}, exp_annotations: *credentials}
+      - alertname: QuorateCallerErrors
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: quorate, reason: unknown_policy, severity: warning}
+            exp_annotations: {summary: "A caller keeps sending calls that cannot be decided: unknown_policy"}
+      - {alertname: QuorateRefuses, eval_time: 5m, exp_alerts: []}
+      - {alertname: QuorateCredentialsRefused, eval_time: 5m, exp_alerts: []}
+      - {alertname: QuorateCallerErrors, eval_time: 5m, exp_alerts: []}
+
+  - name: what only gateways see fires a minute later, also beside the same alert of another cluster
+    interval: 15s
+    input_series:
+      - series: quorate_unserved_lasting{job="quorate-gateway", instance="g", port="gateway", reason="table_full", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate-gateway", instance="g", port="gateway", reason="forbidden", fault="credentials"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate-gateway", instance="g", port="gateway", reason="invalid", fault="caller"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate-eu", instance="a", port="node", reason="invalid", fault="caller"}
+        values: 0x3 1x36
+    alert_rule_test:
+      - {alertname: QuorateRefuses, eval_time: 3m45s, exp_alerts: []}
+      - alertname: QuorateRefuses
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {job: quorate-gateway, reason: table_full, severity: critical}
+            exp_annotations: {summary: "Gateways refuse checks: table_full"}
+    promql_expr_test:
+      - expr: count by (alertname, job, reason) (count_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="QuorateRefuses", job="quorate-gateway", reason="table_full"}', value: 1}
+          - {labels: '{alertname="QuorateCredentialsRefused", job="quorate-gateway"}', value: 1}
+          - {labels: '{alertname="QuorateCallerErrors", job="quorate-gateway", reason="invalid"}', value: 1}
+          - {labels: '{alertname="QuorateCallerErrors", job="quorate-eu", reason="invalid"}', value: 1}
+
+  - name: two incidents of 90 seconds never fire, nor do strangers and redirects
+    interval: 15s
+    input_series:
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="no_leader", fault="cluster"}
+        values: 0x3 1x5 0x3 1x5 0x20
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="credentials_ended", fault="credentials"}
+        values: 0x3 1x5 0x3 1x5 0x20
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="invalid", fault="caller"}
+        values: 0x3 1x5 0x3 1x5 0x20
+      - series: quorate_unserved_lasting{job="quorate-gateway", instance="g", port="gateway", reason="connection_limit", fault="cluster"}
+        values: 0x3 1x5 0x3 1x5 0x20
+      - series: quorate_unserved_total{job="quorate", instance="a", port="node", reason="unauthenticated", fault="none"}
+        values: 0+900x40
+      - series: quorate_unserved_total{job="quorate", instance="a", port="node", reason="redirect", fault="none"}
+        values: 0+900x40
+    promql_expr_test:
+      - expr: count by (alertname, job, reason) (count_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples: []
+
+  - name: one cause fires once, although old and new nodes, both ports and the gateways see it
+    interval: 15s
+    input_series:
+      - series: quorate_refusals_total{job="quorate/p/q", instance="old", reason="overloaded"}
+        values: 0x3 9+9x36
+      - series: quorate_advice{job="quorate/p/q", instance="old", code="credentials_refused"}
+        values: _x4 1x36
+      - series: quorate_unserved_lasting{job="quorate/p/q", instance="a", port="node", reason="overloaded", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate/p/q", instance="b", port="http", reason="overloaded", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate-gateway/p/q", instance="g", port="gateway", reason="overloaded", fault="cluster"}
+        values: 0x1 1x38
+      - series: quorate_unserved_lasting{job="quorate/p/q", instance="a", port="node", reason="credentials_ended", fault="credentials"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate/p/q", instance="b", port="http", reason="credentials_ended", fault="credentials"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate-gateway/p/q", instance="g", port="gateway", reason="credentials_ended", fault="credentials"}
+        values: 0x1 1x38
+      - series: quorate_unserved_lasting{job="quorate/p/q", instance="a", port="node", reason="unknown_policy", fault="caller"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate/p/q", instance="b", port="http", reason="unknown_policy", fault="caller"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate-gateway/p/q", instance="g", port="gateway", reason="unknown_policy", fault="caller"}
+        values: 0x1 1x38
+    promql_expr_test:
+      - expr: count by (alertname, job, reason) (count_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="QuorateRefuses", job="quorate/p/q", reason="overloaded"}', value: 1}
+          - {labels: '{alertname="QuorateCredentialsRefused", job="quorate/p/q"}', value: 1}
+          - {labels: '{alertname="QuorateCallerErrors", job="quorate/p/q", reason="unknown_policy"}', value: 1}
+
+  - name: a shard without a leader blames nothing else, but a control group without one hides no refusals
+    interval: 15s
+    input_series:
+      - series: quorate_shard_is_leader{job="quorate", instance="a", shard="1"}
+        values: 1x3 0x36
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="no_leader", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="uncommitted", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="unavailable", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="deadline", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_control_is_leader{job="quorate-eu", instance="a"}
+        values: 1x3 0x36
+      - series: quorate_unserved_lasting{job="quorate-eu", instance="a", port="node", reason="uncommitted", fault="cluster"}
+        values: 0x3 1x36
+    promql_expr_test:
+      - expr: count by (alertname, job, reason) (count_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="QuorateNoLeader", job="quorate"}', value: 1}
+          - {labels: '{alertname="QuorateNoLeader", job="quorate-eu"}', value: 1}
+          - {labels: '{alertname="QuorateRefuses", job="quorate-eu", reason="uncommitted"}', value: 1}
+
+  - name: an alert that names the cause is the only one, even if it starts later
+    interval: 15s
+    input_series:
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="deadline", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_advice{job="quorate", instance="a", code="deadlines_missed_disk"}
+        values: _x6 1x34
+      - series: quorate_unserved_lasting{job="quorate-gateway", instance="g", port="gateway", reason="unavailable", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_gateway_ready{job="quorate-gateway", instance="g"}
+        values: 1x40
+      - series: quorate_client_breakers_open{job="quorate-gateway", instance="g"}
+        values: 0x5 1x34
+      - series: quorate_unserved_lasting{job="quorate-gateway", instance="h", port="gateway", reason="internal", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_gateway_requests_total{job="quorate-gateway", instance="h", route="/v1/check", code="500"}
+        values: _x4 9+9x36
+      - series: quorate_unserved_lasting{job="quorate-gateway", instance="g", port="gateway", reason="unknown_policy", fault="caller"}
+        values: 0x3 1x36
+      - series: quorate_gateway_missing_policies{job="quorate-gateway", instance="g", rules="envoy"}
+        values: 0x3 1x36
+    promql_expr_test:
+      - expr: count by (alertname, job, reason) (count_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="QuorateDeadlinesMissed", job="quorate"}', value: 1}
+          - {labels: '{alertname="QuorateGatewayCannotDecide", job="quorate-gateway"}', value: 1}
+          - {labels: '{alertname="QuorateGatewayErrors", job="quorate-gateway"}', value: 1}
+          - {labels: '{alertname="QuorateGatewayPolicies", job="quorate-gateway"}', value: 1}
+
+  - name: an alert that only keeps pending hides nothing, and a gateway's limit of connections is its own cause
+    interval: 15s
+    input_series:
+      - series: quorate_unserved_lasting{job="quorate-gateway", instance="g", port="gateway", reason="unavailable", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_gateway_ready{job="quorate-gateway", instance="g"}
+        values: 1x40
+      - series: quorate_client_breakers_open{job="quorate-gateway", instance="g"}
+        values: 1x6 0 1x6 0 1x6 0 1x6 0 1x6 0 0
+      - series: quorate_unserved_lasting{job="quorate-gateway", instance="h", port="gateway", reason="connection_limit", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_gateway_requests_total{job="quorate-gateway", instance="h", route="/v1/check", code="500"}
+        values: 0+9x40
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="connection_limit", fault="cluster"}
+        values: 0x3 1x36
+    promql_expr_test:
+      - expr: count by (alertname, job, reason) (count_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="QuorateRefuses", job="quorate-gateway", reason="unavailable"}', value: 1}
+          - {labels: '{alertname="QuorateRefuses", job="quorate-gateway", reason="connection_limit"}', value: 1}
+          - {labels: '{alertname="QuorateRefuses", job="quorate", reason="connection_limit"}', value: 1}
+          - {labels: '{alertname="QuorateGatewayErrors", job="quorate-gateway"}', value: 1}
+
+  - name: a dead gateway fires in any job with "gateway" in its name, also after a day, and another product does not
+    interval: 5m
+    input_series:
+      - {series: 'up{job="gateway", instance="g"}', values: 1 0x310}
+      - {series: 'quorate_gateway_ready{job="gateway", instance="g"}', values: 1 stale}
+      - {series: 'up{job="ratelimit-gateway", instance="running"}', values: 1x311}
+      - {series: 'quorate_gateway_ready{job="ratelimit-gateway", instance="running"}', values: 1x311}
+      - {series: 'up{job="ratelimit-gateway", instance="new"}', values: 0x311}
+      - {series: 'up{job="api-gateway", instance="other"}', values: 1 0x310}
+    alert_rule_test:
+      - alertname: QuorateGatewayDown
+        eval_time: 10m
+        exp_alerts: &dead_gateways
+          - exp_labels: {job: gateway, instance: g, severity: warning}
+            exp_annotations: {summary: Gateway g is down or not ready}
+          - exp_labels: {job: ratelimit-gateway, instance: new, severity: warning}
+            exp_annotations: {summary: Gateway new is down or not ready}
+      - {alertname: QuorateGatewayDown, eval_time: 25h, exp_alerts: *dead_gateways}
+      - {alertname: QuorateNodeAway, eval_time: 10m, exp_alerts: []}

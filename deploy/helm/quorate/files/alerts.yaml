@@ -1,5 +1,5 @@
 # Alerts for Quorate. They expect one job per cluster whose name starts with `quorate`, and another for its gateways.
-# docs/operations/metrics.md says what to do about each.
+# docs/operations/metrics.md says how to name the jobs, and what to do about each alert.
 #
 # Alerts about errors use `irate`, which sees only the last two scrapes. With `rate`, a short incident would stay in the
 # window for longer than `for`, and fire after it has ended.
@@ -47,12 +47,6 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} has a slow or broken link to another node"
-      - alert: QuorateRefuses
-        expr: sum by (job, reason) (irate(quorate_refusals_total{reason=~"overloaded|deadline|table_full"}[5m])) > 0
-        for: 2m
-        labels: {severity: critical}
-        annotations:
-          summary: "Nodes refuse checks: {{ $labels.reason }}"
       - alert: QuorateMemoryRefused
         # A node reports a refusal for 5 minutes.
         expr: max by (job, budget, policy, principal) (quorate_memory_refused) == 1
@@ -100,12 +94,6 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Checks miss their deadlines. Likely cause: {{ $labels.cause }}"
-      - alert: QuorateCredentialsRefused
-        expr: max by (job) (quorate_advice{code="credentials_refused"})
-        for: 2m
-        labels: {severity: critical}
-        annotations:
-          summary: "A known caller is refused, because its credentials have expired or were revoked"
       - alert: QuorateTokenExpires
         expr: max by (job) (quorate_advice{code="token_expiring"})
         for: 5m
@@ -147,7 +135,13 @@ groups:
         annotations:
           summary: "A certificate of node {{ $labels.instance }} expires soon, or its new files were rejected"
       - alert: QuorateGatewayDown
-        expr: up{job=~"quorate[^/]*gateway.*"} == 0 or quorate_gateway_ready == 0
+        # A job such as `api-gateway` may be another product's, so it counts only if it had a Quorate gateway within a
+        # day. `ALERTS` keeps the alert after that day.
+        expr: >
+          up{job=~"quorate[^/]*gateway.*"} == 0
+          or up{job=~"[^/]*gateway.*"} == 0
+          and on (job) (last_over_time(quorate_gateway_ready[1d]) or ALERTS{alertname="QuorateGatewayDown"})
+          or quorate_gateway_ready == 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -206,3 +200,67 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Clients decide policy {{ $labels.policy }} without the cluster"
+
+      # The alerts about unserved calls come last, because each leaves out what another firing alert already reports.
+      # `offset 1m` lets that alert fire first. `label_replace` turns the job of nodes, such as `quorate/NAME`, into that
+      # of their gateways, `quorate-gateway/NAME`. Nodes of 0.6.0 have only `quorate_refusals_total` and `quorate_advice`.
+      - alert: QuorateRefuses
+        expr: >
+          max by (job, reason) (
+            irate(quorate_refusals_total{reason=~"overloaded|deadline|table_full"}[5m]) > 0
+            or quorate_unserved_lasting{fault="cluster"} == 1
+            unless quorate_unserved_lasting{port="gateway"} offset 1m == 0
+            unless quorate_unserved_lasting{reason="deadline"} offset 1m == 0
+            unless (
+              quorate_unserved_lasting{reason=~"no_leader|uncommitted|unavailable|deadline"}
+              and on (job) ALERTS{alertname="QuorateNoLeader", alertstate="firing", shard!=""}
+            )
+            unless (
+              quorate_unserved_lasting{reason="deadline"}
+              and on (job) ALERTS{alertname="QuorateDeadlinesMissed", alertstate="firing"}
+            )
+            unless (
+              quorate_unserved_lasting{reason!="connection_limit"}
+              and on (job, instance) ALERTS{alertname=~"QuorateGateway(CannotDecide|Errors)", alertstate="firing"}
+            )
+          )
+          unless on (job, reason) label_replace(
+            ALERTS{alertname="QuorateRefuses", alertstate="firing", reason!="connection_limit"},
+            "job", "$1-gateway$2", "job", "([^/]*)(.*)"
+          )
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            {{ if match "^[^/]*gateway" $labels.job }}Gateways{{ else }}Nodes{{ end }} refuse checks: {{ $labels.reason }}
+      - alert: QuorateCredentialsRefused
+        expr: >
+          max by (job) (
+            quorate_advice{code="credentials_refused"}
+            or quorate_unserved_lasting{fault="credentials"} == 1
+            unless quorate_unserved_lasting{port="gateway"} offset 1m == 0
+          )
+          unless on (job) label_replace(
+            ALERTS{alertname="QuorateCredentialsRefused", alertstate="firing"}, "job", "$1-gateway$2", "job", "([^/]*)(.*)"
+          )
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A known caller is refused, because its credentials have expired, were revoked or lack a right"
+      - alert: QuorateCallerErrors
+        expr: >
+          max by (job, reason) (
+            quorate_unserved_lasting{fault="caller"} == 1
+            unless quorate_unserved_lasting{port="gateway"} offset 1m == 0
+            unless (
+              quorate_unserved_lasting{reason="unknown_policy"}
+              and on (job, instance) ALERTS{alertname="QuorateGatewayPolicies", alertstate="firing"}
+            )
+          )
+          unless on (job, reason) label_replace(
+            ALERTS{alertname="QuorateCallerErrors", alertstate="firing"}, "job", "$1-gateway$2", "job", "([^/]*)(.*)"
+          )
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A caller keeps sending calls that cannot be decided: {{ $labels.reason }}"
