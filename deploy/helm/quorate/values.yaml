@@ -87,6 +87,13 @@ node:
   minReadySeconds: 15
   # Lets an upgrade restart nodes while another is not ready, which can lose the quorum.
   forceRestart: false
+  # Lets an upgrade delete more than one running member, which can lose the quorum.
+  forceShrink: false
+  # Lets an upgrade change the CA, or turn TLS on or off, although the new pods cannot talk to the old ones.
+  forceTlsChange: false
+  # Refuses a rollback to this revision if it would delete more than one running member. The check needs an image of
+  # 0.7.0 or newer. Turn it off for an older image whose tag does not begin with its version.
+  checkRollback: true
   # DoNotSchedule leaves a pod pending instead of putting it in the same zone, or on the same machine, as another.
   spread: {zones: ScheduleAnyway, hosts: ScheduleAnyway}
   extraEnv: []
@@ -150,7 +157,7 @@ backup:
     size: 10Gi
     storageClass: ""
 
-# The pods that apply policies, save backups and run `helm test`.
+# The pods that apply policies, save backups, check rollbacks and run `helm test`.
 jobs:
   # Verifying a backup takes the memory of its largest shard.
   resources:

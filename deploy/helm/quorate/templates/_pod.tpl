@@ -1,6 +1,9 @@
 {{/* The parts that all pods share. */}}
 
-{{/* A pod's labels and annotations. Takes the root context, the component, its values and further annotations. */}}
+{{/*
+A pod's labels and annotations. Takes the root context, the component, its values, the name of its main container and
+further annotations.
+*/}}
 {{- define "quorate.podMetadata" -}}
 {{- $values := index . 2 -}}
 labels:
@@ -8,9 +11,15 @@ labels:
   {{- with $values.podLabels }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
-{{- with merge (last .) $values.podAnnotations }}
 annotations:
-  {{- toYaml . | nindent 2 }}
+  {{- $defaults := dict "kubectl.kubernetes.io/default-container" (index . 3) }}
+  {{- merge (last .) $values.podAnnotations $defaults | toYaml | nindent 2 }}
+{{- end }}
+
+{{/* Not empty if a pod from `lookup` is ready, and is not being deleted. */}}
+{{- define "quorate.isReady" -}}
+{{- range dig "status" "conditions" list . }}
+{{- if and (eq .type "Ready") (eq .status "True") (not $.metadata.deletionTimestamp) }}true{{ end }}
 {{- end }}
 {{- end }}
 

@@ -1,6 +1,6 @@
 {{- define "quorate.claimPod" -}}
 metadata:
-  {{- include "quorate.podMetadata" (list . "backup" .Values.jobs dict) | nindent 2 }}
+  {{- include "quorate.podMetadata" (list . "backup" .Values.jobs "claim" dict) | nindent 2 }}
 spec:
   {{- include "quorate.podSpec" (list . .Values.jobs) | nindent 2 }}
   restartPolicy: Never
@@ -33,7 +33,7 @@ spec:
       activeDeadlineSeconds: 3600
       template:
         metadata:
-          {{- include "quorate.podMetadata" (list . "backup" .Values.jobs dict) | nindent 10 }}
+          {{- include "quorate.podMetadata" (list . "backup" .Values.jobs "backup" dict) | nindent 10 }}
         spec:
           {{- include "quorate.podSpec" (list . .Values.jobs) | nindent 10 }}
           restartPolicy: Never

@@ -2,7 +2,7 @@
 {{- $policies := list . "policies" -}}
 metadata:
   {{- $annotations := dict "checksum/policies" (include "quorate.policyFile" . | sha256sum) }}
-  {{- include "quorate.podMetadata" (list . "policies" .Values.jobs $annotations) | nindent 2 }}
+  {{- include "quorate.podMetadata" (list . "policies" .Values.jobs "apply" $annotations) | nindent 2 }}
 spec:
   {{- include "quorate.podSpec" (list . .Values.jobs) | nindent 2 }}
   # A retry in the same pod leaves no failed pod behind.

@@ -18,7 +18,7 @@ spec:
       {{- include "quorate.selectorLabels" $gateway | nindent 6 }}
   template:
     metadata:
-      {{- include "quorate.podMetadata" (list . "gateway" $values dict) | nindent 6 }}
+      {{- include "quorate.podMetadata" (list . "gateway" $values "gateway" dict) | nindent 6 }}
     spec:
       {{- include "quorate.spreadPodSpec" $gateway | nindent 6 }}
       terminationGracePeriodSeconds: 30

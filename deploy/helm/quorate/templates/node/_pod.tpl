@@ -5,7 +5,7 @@
 {{- $name := include "quorate.fullname" . -}}
 metadata:
   {{- $annotations := dict "checksum/config" (sha256sum .Values.node.config) }}
-  {{- include "quorate.podMetadata" (list . "node" .Values.node $annotations) | nindent 2 }}
+  {{- include "quorate.podMetadata" (list . "node" .Values.node "node" $annotations) | nindent 2 }}
 spec:
   {{- include "quorate.spreadPodSpec" $node | nindent 2 }}
   # On SIGTERM, a node transfers its leaderships before it exits.

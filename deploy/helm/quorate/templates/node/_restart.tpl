@@ -14,11 +14,7 @@ others. So only that pod may be down: it is replaced first, and the update then 
 {{- if and $current (ne (get $annotations "checksum/pod") (last .)) (not $isRestore) (not $.Values.node.forceRestart) }}
 {{- range $ordinal := untilStep 0 (min $current.spec.replicas (sub $.Values.replicaCount 1) | int) 1 }}
 {{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $ordinal) }}
-{{- $isReady := false }}
-{{- range dig "status" "conditions" list $pod }}
-{{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True")) }}
-{{- end }}
-{{- if or (not $isReady) (dig "metadata" "deletionTimestamp" "" $pod) }}
+{{- if not (include "quorate.isReady" $pod) }}
 {{- fail (printf "pod %s-%d is not ready, so restarting another node could lose the quorum; repair it first, or set node.forceRestart=true if this upgrade is the repair" $name $ordinal) }}
 {{- end }}
 {{- end }}

@@ -1,6 +1,8 @@
 {{- $node := list . "node" }}
 {{- $name := include "quorate.fullname" . }}
 {{- $pod := include "quorate.nodePod" . }}
+{{- include "quorate.refuseUnsafeShrink" . }}
+{{- include "quorate.refuseSplit" (list . $pod) }}
 {{- include "quorate.refuseUnsafeRestart" (list . (sha256sum $pod)) -}}
 apiVersion: apps/v1
 kind: StatefulSet

@@ -6,7 +6,7 @@ kind: Pod
 metadata:
   name: {{ include "quorate.fullname" . }}-test
   namespace: {{ quote .Release.Namespace }}
-  {{- include "quorate.podMetadata" (list . "test" .Values.jobs (dict "helm.sh/hook" "test")) | nindent 2 }}
+  {{- include "quorate.podMetadata" (list . "test" .Values.jobs "health" (dict "helm.sh/hook" "test")) | nindent 2 }}
 spec:
   {{- include "quorate.podSpec" (list . .Values.jobs) | nindent 2 }}
   restartPolicy: Never

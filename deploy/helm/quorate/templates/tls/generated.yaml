@@ -9,9 +9,28 @@ because a kubelet never rereads an immutable Secret: after a reinstall, it could
 {{- else }}{{ lookup "v1" "Secret" (first .).Release.Namespace "" | empty }}
 {{- end }}
 {{- end }}
-{{- $name := include "quorate.fullname" . }}
-{{- if and (eq .Values.tls.mode "generated") (not .Values.tls.generated.caSecret) }}
-{{- $existing := lookup "v1" "Secret" .Release.Namespace (include "quorate.tls.caSecret" .) }}
+{{- /*
+Not empty if a node's pod or its template mounts a Secret. Takes the root context and the Secret's name.
+*/}}
+{{- define "quorate.tls.isMounted" }}
+{{- $namespace := (first .).Release.Namespace }}
+{{- $name := include "quorate.fullname" (first .) }}
+{{- $current := lookup "apps/v1" "StatefulSet" $namespace $name }}
+{{- $volumes := dig "spec" "template" "spec" "volumes" list $current }}
+{{- range until (dig "spec" "replicas" 0 $current | int) }}
+{{- $volumes = concat $volumes (lookup "v1" "Pod" $namespace (printf "%s-%d" $name .) | dig "spec" "volumes" list) }}
+{{- end }}
+{{- range $volumes }}
+{{- if eq (dig "secret" "secretName" "" .) (last $) }}true{{ end }}
+{{- end }}
+{{- end }}
+{{- $caSecret := print (include "quorate.fullname" .) "-ca" }}
+{{- $existing := lookup "v1" "Secret" .Release.Namespace $caSecret }}
+{{- $isNeeded := and (eq .Values.tls.mode "generated") (not .Values.tls.generated.caSecret) }}
+{{- /* The upgrade that leaves this CA keeps it: the old pods need it to restart, and so does the hook of a rollback. */}}
+{{- $isOwn := eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $existing) .Release.Name }}
+{{- $isOwn = and $isOwn (eq (dig "metadata" "labels" "app.kubernetes.io/component" "" $existing) "tls") }}
+{{- if or $isNeeded (and $isOwn (include "quorate.tls.isMounted" (list . $caSecret))) }}
 {{- $data := $existing.data }}
 {{- if not $data }}
 {{- /* Ed25519 is the only kind of key that Helm writes as PKCS#8, which `quorate cert` needs. */}}
