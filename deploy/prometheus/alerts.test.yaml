@@ -544,6 +544,38 @@ tests:
           - {labels: '{alertname="QuorateRefuses", job="quorate", reason="connection_limit"}', value: 1}
           - {labels: '{alertname="QuorateGatewayErrors", job="quorate-gateway"}', value: 1}
 
+  - name: other alerts that come and go without firing hide nothing
+    interval: 15s
+    input_series:
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="deadline", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_shard_is_leader{job="quorate", instance="a", shard="1"}
+        values: 0x2 1 0x2 1 0x2 1 0x2 1 0x2 1 0x2 1 0x2 1 0x2 1 0x2 1 0x2 1
+      - series: quorate_advice{job="quorate", instance="a", code="deadlines_missed_disk"}
+        values: 1x2 stale 1x2 stale 1x2 stale 1x2 stale 1x2 stale 1x2 stale 1x2 stale 1x2 stale 1x2 stale 1x2 stale
+      - series: quorate_unserved_lasting{job="quorate-gateway", instance="g", port="gateway", reason="table_full", fault="cluster"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="table_full", fault="cluster"}
+        values: 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0
+      - series: quorate_unserved_lasting{job="quorate-gateway", instance="g", port="gateway", reason="forbidden", fault="credentials"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="forbidden", fault="credentials"}
+        values: 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0
+      - series: quorate_unserved_lasting{job="quorate-gateway", instance="g", port="gateway", reason="unknown_policy", fault="caller"}
+        values: 0x3 1x36
+      - series: quorate_unserved_lasting{job="quorate", instance="a", port="node", reason="unknown_policy", fault="caller"}
+        values: 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0
+      - series: quorate_gateway_missing_policies{job="quorate-gateway", instance="g", rules="envoy"}
+        values: 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0 1x2 0
+    promql_expr_test:
+      - expr: count by (alertname, job, reason) (count_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="QuorateRefuses", job="quorate", reason="deadline"}', value: 1}
+          - {labels: '{alertname="QuorateRefuses", job="quorate-gateway", reason="table_full"}', value: 1}
+          - {labels: '{alertname="QuorateCredentialsRefused", job="quorate-gateway"}', value: 1}
+          - {labels: '{alertname="QuorateCallerErrors", job="quorate-gateway", reason="unknown_policy"}', value: 1}
+
   - name: a dead gateway fires in any job with "gateway" in its name, also after a day, and another product does not
     interval: 5m
     input_series:
