@@ -86,10 +86,15 @@ test-monitoring: programs
 programs:
     cargo build --features dev --bins
 
+# Tests the upgrades and rollbacks that the Helm chart refuses, on a real API server without Docker.
+test-chart *args: programs
+    tests/deploy/refusals.py "${CARGO_TARGET_DIR:-target}/debug" {{args}}
+
 # Runs Compose through faults, and the Helm chart on a real Kubernetes; see `tests/deploy/chart.py --help`.
 test-deploy:
     cargo build --profile dist --locked --bin quorated --bin quorate --bin quorate-gateway
     tests/deploy/compose.py target/dist
+    tests/deploy/refusals.py target/dist
     tests/deploy/chart.py target/dist
 
 # Installs the programs from their packages and from a git URL, and runs them.

@@ -9,6 +9,24 @@ permissions:
   contents: read
 
 jobs:
+  chart:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          # The test upgrades from the chart of the last release.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      # The test installs the API server, etcd and Helm with it.
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Install the tools
+        run: |
+          sudo apt-get update -qq
+          sudo apt-get install -qq --no-install-recommends just
+      - run: just test-chart
+
   release-check:
     runs-on: ubuntu-24.04
     timeout-minutes: 360

@@ -37,6 +37,11 @@ CUSTOM_RESOURCES = (
 INSIDE = ("docker", "exec", "--interactive", CONTAINER)
 
 
+def install_tools() -> None:
+    if not (TOOLS / "bin/kubelet").exists():
+        run("micromamba", "create", "--yes", "--quiet", "--prefix", TOOLS, "--channel=conda-forge", *PACKAGES)
+
+
 def kubectl(*arguments: str | Path, stdin: str = "") -> str:
     return run(*INSIDE, "kubectl", *arguments, stdin=stdin)
 
@@ -172,22 +177,27 @@ def create_volumes() -> None:
     create(storage_class, *volumes)
 
 
+def permissive_definitions() -> Iterator[Json]:
+    """Yields definitions of the chart's custom resources that accept any content."""
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    header = {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition"}
+    for group, kind, plural in CUSTOM_RESOURCES:
+        spec = {
+            "group": group,
+            "scope": "Namespaced",
+            "names": {"kind": kind, "plural": plural},
+            "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+        }
+        yield {**header, "metadata": {"name": f"{plural}.{group}"}, "spec": spec}
+
+
 def define_custom_resources(definitions: Path | None) -> None:
     """Installs the definitions in a directory, or else ones that accept any content."""
     if definitions:
         for file in sorted(definitions.iterdir()):
             kubectl("create", "--filename=-", stdin=file.read_text())
     else:
-        schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-        for group, kind, plural in CUSTOM_RESOURCES:
-            spec = {
-                "group": group,
-                "scope": "Namespaced",
-                "names": {"kind": kind, "plural": plural},
-                "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
-            }
-            header = {"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition"}
-            create({**header, "metadata": {"name": f"{plural}.{group}"}, "spec": spec})
+        create(*permissive_definitions())
     wait_for("custom resources", lambda: kubectl("wait", "crd", "--all", "--for=condition=Established"))
 
 
@@ -203,8 +213,7 @@ def print_pods() -> None:
 @contextmanager
 def kubernetes() -> Iterator[Path]:
     """Runs the cluster, and yields the directory in which commands run. It has a copy of `deploy`."""
-    if not (TOOLS / "bin/kubelet").exists():
-        run("micromamba", "create", "--yes", "--quiet", "--prefix", TOOLS, "--channel=conda-forge", *PACKAGES)
+    install_tools()
     with ExitStack() as cleanup:
         directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
         shutil.copytree(REPOSITORY / "deploy", directory / "deploy")

@@ -27,6 +27,7 @@ on_unavailable = "fail_closed"
 CHECK_INTERVAL_SECONDS = 0.04
 # A step's load stops by itself after about a quarter of an hour.
 MAX_CHECKS = 20_000
+DISCARD_REFUSED_ROLLBACK = ("delete", "secret", "-l", "owner=helm,name=quorate,status=pending-rollback")
 
 
 def commands(heading: str, index: int = 0) -> str:
@@ -126,11 +127,37 @@ def upgrade(load: Load, directory: Path) -> None:
     expect(namespace.get("secret", "quorate-ca")["data"] == ca, "the upgrade has replaced the CA")
 
 
+def refuse_outages(load: Load) -> None:
+    """Runs three commands that would each stop a cluster that has just grown from three nodes to five."""
+    namespace = load.namespace
+    before = identities(namespace, "node")
+    revision = json.loads(namespace.helm("status", "quorate", "--output=json"))["version"]
+    # Any CA but that of the nodes will do.
+    other = namespace.gateway()["ca"]
+    namespace.kubectl("create", "secret", "generic", "other", f"--from-literal=ca.crt={other}")
+    refusals = {"replicaCount=3": "quorate node remove", "tls.generated.caSecret=other": "Rotate the CA"}
+    for setting, advice in refusals.items():
+        with load.step(f"{setting} is refused"):
+            command = ("helm", "upgrade", "quorate", "deploy/helm/quorate", "--reuse-values", "--set", setting)
+            done = attempt(*INSIDE, *command)
+            expect(done.returncode != 0 and advice in done.stderr, f"{setting} was not refused: {done.stderr}")
+    with load.step("a rollback to three nodes is refused"):
+        done = attempt(*INSIDE, "helm", "rollback", "quorate", str(revision - 1))
+        expect(done.returncode != 0, "the rollback was not refused")
+        log = kubectl("logs", "--selector=app.kubernetes.io/component=rollback")
+        expect("quorate-4." in log and "node remove" in log, f"the hook does not name the safe way: {log}")
+        kubectl(*DISCARD_REFUSED_ROLLBACK)
+    with load.step("a rollback that keeps all nodes is allowed"):
+        namespace.helm("rollback", "quorate", str(revision))
+    expect(identities(namespace, "node") == before, "a refused command has restarted or deleted a node")
+
+
 def scale(load: Load) -> None:
     before, ids = identities(load.namespace, "node"), node_ids(load.namespace)
     with load.step("scale from 3 to 5"):
         follow("Scale")
     expect(len(node_ids(load.namespace)) == 5, "the new nodes have not joined")
+    refuse_outages(load)
     with load.step("scale from 5 to 3"):
         follow("Scale", 1)
     expect(node_ids(load.namespace) == ids, "the new nodes have not left")
@@ -159,6 +186,9 @@ def follow_manual(directory: Path, image: str) -> None:
     follow("Install", 1)
     phases = Counter(pod["status"]["phase"] for pod in namespace.get("pods")["items"])
     expect(phases == {"Running": 5, "Succeeded": 2}, f"the install has left these pods: {phases}")
+    for pod in ("quorate-0", "deployment/quorate-gateway"):
+        done = namespace.exec(pod, "quorate", "--version")
+        expect(done.returncode == 0 and not done.stderr, f"`kubectl exec {pod}` prints: {done.stderr}")
     passed("install")
     namespace.quorate("policy", "apply", "--file=-", stdin=POLICY)
     load = Load(namespace, follow("Connect"))
