@@ -68,6 +68,9 @@ class Watched:
         self._start_prometheus()
 
     def _start_gateway(self) -> None:
+        # A gateway with the role `client` cannot create these itself.
+        Path("envoy.toml").write_bytes(subprocess.check_output(["quorate-gateway", "policies"]))
+        self.cli("policy apply -f envoy.toml")
         settings = {
             "QUORATE_ENDPOINTS": self.endpoints,
             "QUORATE_TLS_CA": "certs/ca.crt",

@@ -84,3 +84,7 @@ const _: () = assert!(PEER_SILENCE_TIMEOUT.as_millis() > 3 * REBALANCE_INTERVAL.
 const _: () = assert!(RATE_INTERVAL.as_millis() > 2 * LOAD_INTERVAL.as_millis());
 // Otherwise a node that crashes whenever it has received leaderships would never reach the longest backoff.
 const _: () = assert!(CRASH_DECAY_INTERVAL.as_millis() >= 2 * LEADER_BACKOFF_MAX.as_millis());
+
+/// The most of its pool, in percent, that a node may need after a move that gives a shard less memory. The minimums of the
+/// other budgets take most of the rest.
+pub(crate) const MOVE_USAGE_PERCENT: u64 = 85;

@@ -62,7 +62,7 @@ async fn assert_remedies_serve(client: &Client, admin: &Admin) {
         match remedy {
             Remedy::TopUp => {}
             Remedy::Unblock => {
-                drop(client.block(policy, &key, Duration::from_secs(3_000)).await.expect("the call succeeds"))
+                _ = client.block(policy, &key, Duration::from_secs(3_000)).await.expect("the call succeeds")
             }
             _ => assert!(client.check(policy, &key).await.expect("the call succeeds").allowed),
         }
@@ -71,14 +71,14 @@ async fn assert_remedies_serve(client: &Client, admin: &Admin) {
         }
         match remedy {
             Remedy::TopUp => {
-                drop(admin.credits_change(policy, CreditChange::add(&*key, "lot", 1)).await.expect("the call succeeds"))
+                _ = admin.credits_change(policy, CreditChange::add(&*key, "lot", 1)).await.expect("the call succeeds")
             }
-            Remedy::Upgrade => drop(admin.plan_assign(Assignment::new(&*key, "pro")).await.expect("the call succeeds")),
+            Remedy::Upgrade => _ = admin.plan_assign(Assignment::new(&*key, "pro")).await.expect("the call succeeds"),
             Remedy::Override => {
-                drop(admin.override_set(NewOverride::new(policy, &key).limit(2)).await.expect("the call succeeds"))
+                _ = admin.override_set(NewOverride::new(policy, &key).limit(2)).await.expect("the call succeeds")
             }
-            Remedy::Unblock => admin.unblock(policy, &key).await.expect("the call succeeds"),
-            Remedy::Reset => drop(client.reset(policy, &key).await.expect("the call succeeds")),
+            Remedy::Unblock => _ = admin.unblock(policy, &key).await.expect("the call succeeds"),
+            Remedy::Reset => _ = client.reset(policy, &key).await.expect("the call succeeds"),
         }
         assert_eq!([status().await, status().await], [StatusCode::OK; 2], "{key}");
         let totals = admin.usage_get("calls", &calls_key).await.expect("the call succeeds");

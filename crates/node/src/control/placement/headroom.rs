@@ -4,6 +4,7 @@ use quorate_core::{NodeId, ShardId};
 use quorate_proto::v1;
 
 use super::{CrashBackoff, Planner};
+use crate::caps;
 use crate::control::{ControlCommand, ControlState, ShardInfo};
 
 /// A node that has too little memory for a replica that it would get.
@@ -54,13 +55,17 @@ fn without_evictable(status: &v1::ClusterStatusResponse) -> v1::ClusterStatusRes
 }
 
 impl Planner<'_> {
-    /// Fails if `shard` does not fit on `to`, and would have less memory there than it had `before`.
-    fn ensure_fits(&self, before: &ControlState, shard: &ShardInfo, to: NodeId) -> Result<(), TooSmall> {
+    /// Fails if `shard` would nearly fill `to`, and would have less memory there than it had `before`.
+    pub(super) fn ensure_fits(&self, before: &ControlState, shard: &ShardInfo, to: NodeId) -> Result<(), TooSmall> {
         let share =
             |node, held: u64| u128::from(self.state_bytes(node)) * u128::from(shard.weight()) / u128::from(held.max(1));
         let held_by = |state: &ControlState, node| state.shards_of(node).map(ShardInfo::weight).sum::<u64>();
         let present = shard.holders().map(|node| share(node, held_by(before, node))).min().unwrap_or_default();
         let shrinks = share(to, held_by(self.state, to) + shard.weight()) < present;
-        if shrinks && self.fits_pool(shard, to, 100) == Some(false) { Err(TooSmall(to)) } else { Ok(()) }
+        if shrinks && self.fits_pool(shard, to, caps::MOVE_USAGE_PERCENT) == Some(false) {
+            Err(TooSmall(to))
+        } else {
+            Ok(())
+        }
     }
 }

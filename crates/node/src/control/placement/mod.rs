@@ -233,7 +233,9 @@ impl<'a> Planner<'a> {
             let replicas = shard.replicas.iter().enumerate();
             for (at, from) in replicas.filter(|(_, from)| self.is_fully_healthy(shard, Some(**from))) {
                 let others: Vec<NodeId> = shard.replicas.iter().copied().filter(|node| node != from).collect();
-                let Some(to) = self.least_loaded(shard, &shard.replicas, &others) else { continue };
+                // An even load is not worth a shard that is short of memory.
+                let has_room = |to: &NodeId| self.fits(shard, *to) && self.ensure_fits(self.state, shard, *to).is_ok();
+                let Some(to) = self.candidates(&shard.replicas, &others).into_iter().find(has_room) else { continue };
                 let (before, after) = (self.zone_peers(*from, &others), self.zone_peers(to, &others));
                 let gain =
                     (before.saturating_sub(after), self.state.held_by(*from).saturating_sub(self.state.held_by(to)));
@@ -317,7 +319,11 @@ impl<'a> Planner<'a> {
 
     /// Selects the best of the [`candidates`](Self::candidates) that has the memory for `shard`.
     fn least_loaded(&self, shard: &ShardInfo, holders: &[NodeId], others: &[NodeId]) -> Option<NodeId> {
-        self.candidates(holders, others).into_iter().find(|node| self.fits_pool(shard, *node, 100) != Some(false))
+        self.candidates(holders, others).into_iter().find(|node| self.fits(shard, *node))
+    }
+
+    fn fits(&self, shard: &ShardInfo, node: NodeId) -> bool {
+        self.fits_pool(shard, node, 100) != Some(false)
     }
 
     /// Returns the members that can join `others` and are not in `holders`: first those whose zone has the fewest of
