@@ -82,6 +82,11 @@ test-tutorial:
 test-monitoring: programs
     tests/monitoring/run target/debug
 
+# Tests that healthy load raises no alert, and that refused callers do. Needs Prometheus and Node.
+test-alerts *args:
+    .ci/run programs
+    tests/monitoring/live "${CARGO_TARGET_DIR:-target}/debug" {{args}}
+
 [private]
 programs:
     cargo build --features dev --bins

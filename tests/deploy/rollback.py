@@ -8,11 +8,19 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from itertools import combinations
 from pathlib import Path
 
 from common import Json, attempt, expect, free_port, passed, run, wait_for
 from control_plane import Release, start
 from manual import DISCARD_REFUSED_ROLLBACK, PAGE
+
+# The CLI's exit codes.
+CONFLICT, UNHEALTHY = 7, 9
+
+
+def groups(status: Json) -> list[Json]:
+    return [status["control"], *status["shards"]]
 
 
 @dataclass(frozen=True)
@@ -41,7 +49,7 @@ class Nodes:
             start(
                 *(cleanup, directory / f"{n}.log", programs / "quorated", f"--data-dir={directory}/{n}"),
                 *(f"--listen={address}", f"--initial-members={','.join(self.addresses[:3])}", *self.credentials),
-                *("--initial-shards=3", "--auto-split=false", "--log-segment-bytes=1MiB"),
+                *("--initial-shards=1", "--auto-split=false", "--log-segment-bytes=1MiB"),
                 # Avoids needless elections on a busy test machine.
                 *("--raft-heartbeat-ms=400", "--raft-election-min-ms=1200", "--raft-election-max-ms=2500"),
             )
@@ -51,7 +59,21 @@ class Nodes:
         wait_for("a healthy cluster", lambda: self.quorate("cluster", "health"))
 
     def command(self, *arguments: str) -> tuple[str | Path, ...]:
-        return (self.programs / "quorate", f"--endpoints={self.addresses[0]}", *self.credentials, *arguments)
+        return (self.programs / "quorate", f"--endpoints={','.join(self.addresses)}", *self.credentials, *arguments)
+
+    def status(self) -> Json:
+        done = attempt(*self.command("cluster", "status", "--json"))
+        expect(done.returncode in (0, UNHEALTHY), f"the cluster has no status: {done.stderr}")
+        status: Json = json.loads(done.stdout)
+        return status
+
+    def pair_without_quorum(self) -> tuple[int, int]:
+        """Returns the ordinals of two nodes that are a majority of no group. The first is an endpoint of the hook."""
+        status = self.status()
+        ordinals = {node["id"]: self.addresses.index(node["address"]) for node in status["nodes"]}
+        voters = [{ordinals[each["node"]] for each in group["replicas"] if each["voter"]} for group in groups(status)]
+        pairs = combinations(range(5), 2)
+        return next(pair for pair in pairs if all(2 * len(group & set(pair)) <= len(group) for group in voters))
 
     def quorate(self, *arguments: str) -> str:
         return run(*self.command(*arguments))
@@ -109,7 +131,7 @@ class Nodes:
     def expect_refusal(self, revision: int, *ordinals: int) -> None:
         before = self.release.get("statefulset", "quorate")
         rollback = self.roll_back(str(revision))
-        expect(not rollback.succeeded and rollback.hook_code == 7, f"the rollback is not refused: {rollback}")
+        expect(not rollback.succeeded and rollback.hook_code == CONFLICT, f"the rollback is not refused: {rollback}")
         for part in (*(self.addresses[n] for n in ordinals), "node remove"):
             expect(part in rollback.hook_output, f"the refusal lacks {part}: {rollback}")
         expect(self.release.get("statefulset", "quorate") == before, "the refused rollback has changed the nodes")
@@ -169,9 +191,10 @@ def rollback_without_tls(release: Release, programs: Path) -> None:
         nodes.expect_refusal(1, 3, 4)
         passed("without TLS, a rollback to three nodes or into a restore is refused")
 
-        nodes.kill(1, 2, 3)
-        wait_for("the loss of the quorum", lambda: "quorum" in attempt(*nodes.command("cluster", "health")).stdout)
+        survivors = nodes.pair_without_quorum()
+        nodes.kill(*(n for n in range(5) if n not in survivors))
+        wait_for("the loss of all leaders", lambda: not any(group["leader"] for group in groups(nodes.status())))
         nodes.expect_rollback(4, replicas=5)
-        nodes.kill(0, 4)
+        nodes.kill(*survivors)
         nodes.expect_rollback(1, replicas=3)
         passed("a rollback works without a quorum, and with all nodes down")
