@@ -1,8 +1,8 @@
 //! Quorate's integration with openraft: the type configuration, groups, state machines, storage, snapshots and
 //! networking.
 
-pub mod acknowledgments;
-mod applied;
+mod acknowledgments;
+pub mod applied;
 mod children;
 pub mod codec;
 mod compat;
