@@ -420,11 +420,13 @@ impl Cluster {
         if !listen.ip().is_loopback() {
             command.arg("--insecure");
         }
+        // The given TLS files replace those of the cluster.
+        let pki = self.pki.as_ref().filter(|_| !flags.iter().any(|flag| flag == "--tls-ca"));
         let process = command
             .arg("--data-dir")
             .arg(self.data_directory(node))
             .args(["--listen", &listen.to_string(), "--advertise", &reached_at.to_string()])
-            .args(self.pki.iter().flat_map(|pki| pki.node_flags(node)))
+            .args(pki.into_iter().flat_map(|pki| pki.node_flags(node)))
             .args(&self.flags)
             .args(flags)
             .stdin(Stdio::piped())

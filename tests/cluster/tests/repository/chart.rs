@@ -1,12 +1,6 @@
 //! The Helm chart agrees with the rest of the repository. A chart can read no file outside its own directory.
 
-use std::fs;
-
-use crate::files;
-
-fn read(path: &str) -> String {
-    fs::read_to_string(files::root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
-}
+use crate::files::read;
 
 #[test]
 fn copies_in_the_chart_match_their_originals() {

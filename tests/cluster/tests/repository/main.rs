@@ -1,6 +1,7 @@
 //! Tests over the files in the repository: stored data of earlier versions, the fuzz corpus, the docs, the imports,
 //! the planted faults and the packages.
 
+mod alerts;
 mod chart;
 mod corpus;
 mod files;

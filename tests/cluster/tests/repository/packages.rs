@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
-use crate::files;
+use crate::files::{self, read};
 
 /// The line by which a manifest leaves out the directories that may rely on the rest of the repository.
 const EXCLUDE: &str = r#"exclude = ["/benches", "/tests"]"#;
@@ -13,10 +13,6 @@ fn packages() -> Vec<PathBuf> {
     let packages: Vec<_> = crates.map(|entry| entry.expect("the entry exists").path()).collect();
     assert!(packages.len() >= 6, "{packages:?}");
     packages
-}
-
-fn read(path: &Path) -> String {
-    fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
 /// Returns true if `path`, relative to the package's root, is in the package.

@@ -8,11 +8,7 @@ use quorate_node::disk::Space;
 use quorate_node::metrics::{self, MemberReading, Reading};
 use quorate_node::settings::{SETTINGS, Setting, Settings, Sources, load};
 
-use crate::files;
-
-fn read(path: &str) -> String {
-    fs::read_to_string(files::root().join(path)).expect("the file can be read")
-}
+use crate::files::{self, read};
 
 /// `deploy/node.toml` must list every setting once with its real default, and must load unmodified.
 #[test]

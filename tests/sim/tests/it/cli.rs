@@ -130,6 +130,7 @@ theme_tests! {
     leases: Leases,
     nodes: Nodes,
     operations: Operations,
+    pairs: Pairs,
     peace: Peace,
     policies: Policies,
     rot: Rot,
