@@ -491,6 +491,10 @@ faults! {
     MajorityTrustsBlindNode,
     /// The test of who is left counts on nodes whose disks are nearly full. Breaks "No command causes an outage".
     MajorityIgnoresFullDisks,
+    /// A change of voters is judged by the present voters instead of the new ones. Breaks "No command causes an outage".
+    MajorityJudgesOldVoters,
+    /// A node that refuses its own drain keeps announcing that it stops. Breaks "No command causes an outage".
+    RefusedDrainStaysAnnounced,
     /// Timely checks do not end the advice on missed deadlines, which only ages out. Breaks "Health names the cause".
     AdviceOutlastsRecovery,
     /// The round trip to a majority is the shortest one, which is the node's own zero. Breaks "Health names the cause".

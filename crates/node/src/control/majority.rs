@@ -114,6 +114,9 @@ impl<'a> Majority<'a> {
         if self.voter_sets().contains(&voters) {
             return Ok(());
         }
+        if quorate_core::planted!(MajorityJudgesOldVoters) {
+            return self.ensure_no_worse(&self.voter_sets(), None);
+        }
         self.ensure_no_worse(&[voters], None)
     }
 

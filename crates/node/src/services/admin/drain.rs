@@ -100,6 +100,9 @@ fn ensure_can_spare(status: &v1::ClusterStatusResponse, node: NodeId) -> Result<
 /// Fails with the group that needs this node.
 pub(crate) async fn stop(cluster: &dyn Cluster, force: bool) -> Result<(), QuorumLoss> {
     let mut guard = StoppingGuard::announce(cluster);
+    if quorate_core::planted!(RefusedDrainStaysAnnounced) {
+        guard.confirmed = true;
+    }
     if !force && let Some(node) = cluster.me() {
         ensure_can_spare(&query_status(cluster).await, node)?;
     }
