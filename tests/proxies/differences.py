@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 UNCOUNTED = "a denied request is not counted"
+CACHED = "a cached denial repeats the statuses of the other descriptors"
 NEGATIVE = "the peer counts negative hits as positive"
 
 
@@ -55,6 +56,8 @@ class History:
         self.causes: dict[object, str] = {}
         # The counters and limits that have dropped a cost, and must therefore deny a cost of 0 until an own cost fits.
         self.dropped: set[tuple[object, int]] = set()
+        # The statuses that the gateway has given to prices in denied requests.
+        self.denied: set[tuple[object, Status]] = set()
 
     def explain(self, call: Call, ours: Answer, theirs: Answer) -> set[str]:
         """Takes the next call, and returns the listed causes of the differences between its answers, if there are any."""
@@ -66,8 +69,14 @@ class History:
                 continue
             counter, size = (descriptor.counter, our.limit[1]), our.limit[0]
             self.record(counter, descriptor, call, ours.is_denied)
-            if our != their:
+            is_denied_price = ours.is_denied and descriptor.own_cost is None and not self.are_reports
+            is_stale = our.remaining > max(size - self.counted[counter], 0)
+            if our != their and is_denied_price and is_stale and (counter, our) in self.denied:
+                causes.add(CACHED)
+            elif our != their:
                 causes.add(self.cause(counter, size, descriptor, our, their))
+            if is_denied_price:
+                self.denied.add((counter, our))
             if our.is_over and ours.is_denied and descriptor.own_cost is None:
                 self.dropped.add((counter, size))
             elif descriptor.own_cost and not our.is_over:

@@ -42,7 +42,7 @@ pub async fn run(global: &Global, args: ExplainArgs) -> Outcome {
     }
     show(global.output, &view)?;
     if view.is_unknown() && view.similar_keys.is_empty() {
-        note(&format!("{PAST_DENIALS} for {}", view.log_text));
+        note(&format!("{PAST_DENIALS} for {}, or JSON logs for {}", view.log_text, view.json_log_text));
     }
     for name in full.iter().filter(|name| policy.is_none_or(|policy| policy == *name)) {
         note(&format!(

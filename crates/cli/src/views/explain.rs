@@ -16,8 +16,9 @@ use crate::output::View;
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct ExplainView {
     pub(crate) key: String,
-    /// The text that stands for the key in the nodes' logs.
+    /// The text that stands for the key in the nodes' logs, in their text format and in JSON.
     pub(crate) log_text: String,
+    pub(crate) json_log_text: String,
     shard: u32,
     stamp_us: i64,
     policies: Vec<ReportView>,
@@ -143,6 +144,7 @@ impl ExplainView {
     pub(crate) fn new(key: String, explanation: Explanation) -> ExplainView {
         ExplainView {
             log_text: log_text(&key),
+            json_log_text: json_log_text(&key),
             key,
             shard: explanation.shard.0,
             stamp_us: explanation.stamp.0,
@@ -177,7 +179,10 @@ impl View for ExplainView {
             blocks.push(format!("{key} has no usage, override or recent denial\n{hint}"));
         }
         if self.log_text != format!("key=\"{}\"", self.key) {
-            blocks.push(format!("the nodes' logs spell this key as {}\n", self.log_text));
+            blocks.push(format!(
+                "the nodes' logs spell this key as {}, or in JSON as {}\n",
+                self.log_text, self.json_log_text
+            ));
         }
         blocks.join("\n")
     }
@@ -186,6 +191,10 @@ impl View for ExplainView {
 /// Returns the field of a denial's line in the text format of the log, which escapes as `Debug` does.
 fn log_text(key: &str) -> String {
     format!("key={:?}", escape::line(key))
+}
+
+fn json_log_text(key: &str) -> String {
+    format!("\"key\":{}", serde_json::Value::from(escape::line(key)))
 }
 
 impl From<&KeyReport> for ReportView {
@@ -392,6 +401,10 @@ mod tests {
         assert_eq!(
             ["alice", "CORP\\alice", "Jose\u{301}"].map(log_text),
             [r#"key="alice""#, r#"key="CORP\\alice""#, r#"key="Jose\u{301}""#]
+        );
+        assert_eq!(
+            ["CORP\\alice", "Jose\u{301}"].map(json_log_text),
+            [r#""key":"CORP\\alice""#, "\"key\":\"Jose\u{301}\""]
         );
     }
 

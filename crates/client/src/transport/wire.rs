@@ -61,6 +61,12 @@ impl WireError {
         denial.map_or_else(|| WireError::new(reason), |why| WireError::refused(Refusal::Denied, why))
     }
 
+    /// Creates the error for a node that rejects the credentials, or their role.
+    #[doc(hidden)]
+    pub fn denied(why: String) -> Self {
+        WireError::refused(Refusal::Denied, why)
+    }
+
     pub(crate) fn refused(refusal: Refusal, why: impl fmt::Display) -> Self {
         WireError(format!("{}{why}", refusal.prefix()).into())
     }

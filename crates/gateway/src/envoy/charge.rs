@@ -315,6 +315,7 @@ fn record(hit: &mut Hit, result: Result<&Decision, &Error>, names_policy: bool) 
             return;
         }
     };
+    hit.is_degraded = decision.degraded;
     let Some(decided) = decision.limits.iter().find(|one| (&*one.policy, &*one.key) == hit.counter()) else { return };
     // An override or a local share replaces the caller-supplied limit.
     let extra = u64::from(asks_past_limit(hit) && asked_size(hit) == Some(decided.limit));

@@ -1,5 +1,8 @@
 //! The reasons why a call gets no decision.
 
+use quorate_http::api::reason_of;
+use quorate_http::unserved::Reason;
+
 use super::caps;
 
 /// A failed call. As in envoyproxy/ratelimit, each is the gRPC status `UNKNOWN`, or HTTP 400.
@@ -32,4 +35,21 @@ pub(super) enum CallError {
     Cluster(#[from] quorate_client::Error),
     #[error("the call was interrupted and may have been charged: {0}")]
     Interrupted(#[from] tokio::task::JoinError),
+}
+
+impl CallError {
+    pub(super) fn reason(&self) -> Reason {
+        match self {
+            CallError::BadSettlement(_)
+            | CallError::NoDomain
+            | CallError::NoDescriptors
+            | CallError::TooManyDescriptors(_)
+            | CallError::TooManyEntries(_)
+            | CallError::NoUnit(_) => Reason::Invalid,
+            CallError::NoConfig => Reason::NoRules,
+            CallError::Overloaded => Reason::Overloaded,
+            CallError::Cluster(error) => reason_of(error),
+            CallError::NoLimits | CallError::Interrupted(_) => Reason::Internal,
+        }
+    }
 }

@@ -40,6 +40,7 @@ use quorate_client::Client;
 use quorate_client::admin::Admin;
 use quorate_client::limits::Limits;
 use quorate_http::throttle::Throttle;
+use quorate_http::unserved::{NotServed, Reason};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -248,7 +249,15 @@ impl RateLimitService for Rls {
         let start = Instant::now();
         let result = self.decide(request.get_ref()).await;
         self.0.stats.record_call(start.elapsed());
-        let mut response = Response::new(result.map_err(|error| Status::unknown(error.to_string()))?.response);
+        let answer = result.map_err(|error| {
+            let mut status = Status::unknown(error.to_string());
+            NotServed::mark_status(&mut status, error.reason());
+            status
+        })?;
+        let mut response = Response::new(answer.response);
+        if answer.is_degraded {
+            response.extensions_mut().insert(NotServed::new(Reason::Unavailable, ""));
+        }
         if response.get_ref().overall_code() == proto::Code::OverLimit {
             response.extensions_mut().insert(Denied);
         }

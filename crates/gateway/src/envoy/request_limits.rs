@@ -52,6 +52,8 @@ pub(super) struct Hit {
     pub(super) stats: Arc<RuleStats>,
     /// `None` if no limit was evaluated: the policy is disabled or failed open, or the key is unlimited.
     pub(super) outcome: Option<Outcome>,
+    /// Whether the policy has failed open, or its local fallback has decided.
+    pub(super) is_degraded: bool,
 }
 
 /// The state of a hit's counter.
@@ -303,6 +305,7 @@ impl<F: Fn(&str) -> bool> Planner<'_, F> {
             rule: rule.cloned(),
             stats,
             outcome: None,
+            is_degraded: false,
         }))
     }
 

@@ -14,6 +14,8 @@ pub(super) struct Answer {
     pub(super) response: RateLimitResponse,
     /// For a denial that waiting can end, the seconds until then.
     pub(super) retry_after: Option<u64>,
+    /// Whether a fallback has decided instead of the cluster.
+    pub(super) is_degraded: bool,
 }
 
 pub(super) fn answer(
@@ -60,7 +62,7 @@ pub(super) fn answer(
         response.dynamic_metadata.get_or_insert_default().fields.insert(reservations::METADATA_FIELD.into(), token);
     }
     response.statuses = requested.statuses;
-    Answer { response, retry_after }
+    Answer { response, retry_after, is_degraded: requested.hits.iter().any(|hit| hit.is_degraded) }
 }
 
 fn status(hit: &Hit) -> DescriptorStatus {

@@ -12,6 +12,7 @@ use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor};
 use quorate_core::text::escape;
 use quorate_http::header::{FORM_REFUSAL, is_form_of_web_page};
+use quorate_http::unserved::{NotServed, Reason};
 
 use super::error::CallError;
 use super::proto::{self, Code, RateLimitRequest, RateLimitResponse};
@@ -79,7 +80,11 @@ impl JsonError {
             JsonError::Conversion(_) => StatusCode::INTERNAL_SERVER_ERROR,
             JsonError::Unreadable(_) | JsonError::Malformed(_) | JsonError::Call(_) => StatusCode::BAD_REQUEST,
         };
-        plain(status, format!("{}\n", escape::line(&self.to_string())))
+        let mut response = plain(status, format!("{}\n", escape::line(&self.to_string())));
+        if let JsonError::Call(error) = self {
+            NotServed::mark(&mut response, error.reason(), "");
+        }
+        response
     }
 }
 
@@ -102,7 +107,11 @@ async fn json(rls: &Rls, request: Request) -> Result<Response, JsonError> {
     let status = if is_denied { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK };
     let body = encode(&answer.response).map_err(JsonError::Conversion)?;
     let retry_after = answer.retry_after.map(|seconds| [(RETRY_AFTER, seconds)]);
-    Ok((status, [(CONTENT_TYPE, "application/json")], retry_after, body).into_response())
+    let mut response = (status, [(CONTENT_TYPE, "application/json")], retry_after, body).into_response();
+    if answer.is_degraded {
+        NotServed::mark(&mut response, Reason::Unavailable, "");
+    }
+    Ok(response)
 }
 
 fn descriptor(message: &str) -> MessageDescriptor {

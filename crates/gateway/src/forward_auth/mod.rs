@@ -30,15 +30,17 @@ use problem_details::ProblemDetails;
 use quorate_client::identity::{Parts, Peer};
 use quorate_client::layer::Responder;
 use quorate_client::{Client, ErrorKind, Floor, Limit, Mode, limit};
+use quorate_http::api::reason_of;
 use quorate_http::error::Error as FileError;
 use quorate_http::reload::{self, Current};
 use quorate_http::throttle::Throttle;
+use quorate_http::unserved::{NotServed, Reason};
 
 pub(crate) use self::file::parse;
 #[cfg(feature = "fuzzing")]
 pub(crate) use self::path::Readings;
 use self::rules::{Found, RuleLimit, Rules};
-use self::target::Target;
+use self::target::{BadHeader, Target};
 use self::unlisted::UnlistedProxies;
 use crate::caps;
 use crate::error::Error;
@@ -65,7 +67,7 @@ enum Refusal {
     #[error("{0} is not in the rules' trusted_proxies")]
     Untrusted(String),
     #[error(transparent)]
-    Header(#[from] target::BadHeader),
+    Header(#[from] BadHeader),
 }
 
 impl ForwardAuth {
@@ -117,11 +119,11 @@ impl ForwardAuth {
 
     async fn answer(&self, mut request: Parts) -> Response<Bytes> {
         let Some(rules) = self.rules.as_ref().map(|rules| rules.load_full()) else {
-            return self.refuse(&Refusal::NoRules);
+            return self.refuse(&Refusal::NoRules, &request);
         };
         let selected = match select(&rules, &mut request) {
             Ok(selected) => selected,
-            Err(refusal) => return self.refuse(&refusal),
+            Err(refusal) => return self.refuse(&refusal, &request),
         };
         self.unlisted.observe(&request, &rules.client_ip);
         // A counter that several rules name is charged once, at the highest of their costs and floors.
@@ -152,7 +154,12 @@ impl ForwardAuth {
         if let Some(delay) = max_delay {
             check = check.max_delay(delay);
         }
-        match check.await {
+        let result = check.await;
+        let reason = match &result {
+            Ok(decision) => decision.degraded.then_some(Reason::Unavailable),
+            Err(error) => Some(reason_of(error)),
+        };
+        let mut response = match result {
             Ok(decision) if decision.allowed => {
                 self.responder.add_headers(&decision, &mut granted);
                 // A leaky bucket spaces requests out: the proxy holds this one until it has its answer.
@@ -168,7 +175,11 @@ impl ForwardAuth {
                 }
                 self.responder.failed(policies, &error)
             }
+        };
+        if let Some(reason) = reason {
+            NotServed::mark(&mut response, reason, "");
         }
+        response
     }
 
     /// Returns false if the policy is in shadow mode or disabled, and so must not reject any request.
@@ -176,20 +187,24 @@ impl ForwardAuth {
         !self.client.policy_defs().iter().any(|policy| policy.name == name && policy.mode != Mode::Enforce)
     }
 
-    fn refuse(&self, refusal: &Refusal) -> Response<Bytes> {
+    fn refuse(&self, refusal: &Refusal, request: &Parts) -> Response<Bytes> {
         if self.log.admits() {
             tracing::warn!("forward auth refused a request: {refusal}");
         }
-        let status = match refusal {
-            Refusal::NoRules => StatusCode::INTERNAL_SERVER_ERROR,
-            Refusal::Untrusted(_) => StatusCode::FORBIDDEN,
-            Refusal::Header(_) => StatusCode::BAD_REQUEST,
+        let (status, reason) = match refusal {
+            Refusal::NoRules => (StatusCode::INTERNAL_SERVER_ERROR, Reason::NoRules),
+            Refusal::Untrusted(_) => (StatusCode::FORBIDDEN, Reason::UntrustedProxy),
+            Refusal::Header(BadHeader::Missing(_)) => (StatusCode::BAD_REQUEST, Reason::Invalid),
+            // Any visitor of the site can cause the others.
+            Refusal::Header(_) => (StatusCode::BAD_REQUEST, Reason::Unauthenticated),
         };
+        let reason = if target::is_from_proxy(&request.headers) { reason } else { Reason::Unauthenticated };
         let problem = ProblemDetails::from_status_code(status).with_detail(refusal.to_string());
         // Serializing strings and numbers cannot fail.
         let mut response = Response::new(Bytes::from(serde_json::to_vec(&problem).unwrap_or_default()));
         *response.status_mut() = status;
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        NotServed::mark(&mut response, reason, "");
         response
     }
 }

@@ -60,6 +60,11 @@ impl Target {
     }
 }
 
+/// Returns whether `headers` describe another request, as those of a proxy do and those of a scanner do not.
+pub(super) fn is_from_proxy(headers: &HeaderMap) -> bool {
+    [METHOD, HOST, URI, "x-forwarded-for"].iter().any(|name| headers.contains_key(*name))
+}
+
 /// Returns the trimmed text of a header, or `None` if it is absent.
 pub(super) fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<Cow<'a, str>>, BadHeader> {
     let value = single(headers, name).map_err(|name| BadHeader::Repeated(name.to_owned()))?;

@@ -322,3 +322,21 @@ fn plain_header_must_be_trusted_and_the_whole_key() {
         assert!(error.contains(&format!("rules.toml:3: {expected}")), "{error}");
     }
 }
+
+#[tokio::test]
+async fn refusals_count_as_unserved_also_behind_nginx_but_strangers_are_harmless() {
+    let reason = |response: Response<Body>| NotServed::of(&response).map(|mark| mark.reason);
+    let proxied = [("x-forwarded-for", CLIENT)];
+    let mut gateway = Gateway::new(r#"rule = [{ policy = "site" }]"#).await;
+    let removed = Gateway::new(r#"rule = [{ policy = "removed" }]"#).await;
+    for route in ["/auth", "/auth/nginx"] {
+        assert_eq!(reason(gateway.send(route, "127.0.0.1", &proxied).await), None);
+        assert_eq!(reason(gateway.send(route, CLIENT, &proxied).await), Some(Reason::UntrustedProxy));
+        assert_eq!(reason(gateway.send(route, CLIENT, &[]).await), Some(Reason::Unauthenticated));
+        assert_eq!(reason(removed.send(route, "127.0.0.1", &proxied).await), Some(Reason::UnknownPolicy));
+    }
+    let client = gateway.cluster.connect().await.unwrap();
+    gateway.routes = ForwardAuth::new(None, client, Responder::new([])).await.unwrap().routes();
+    assert_eq!(reason(gateway.send("/auth", CLIENT, &proxied).await), Some(Reason::NoRules));
+    assert_eq!(reason(gateway.send("/auth", CLIENT, &[]).await), Some(Reason::Unauthenticated));
+}

@@ -98,16 +98,21 @@ impl Executor {
         }
     }
 
+    fn is_stale(&self) -> bool {
+        self.is_up_to_date.get().is_some_and(|is_up_to_date| !is_up_to_date())
+    }
+
     /// Returns the response to a call that has failed.
     #[cold]
     pub(super) fn refuse(&self, context: &RequestContext, problem: Problem) -> Response {
         let code = problem.code;
-        if matches!(code, Code::UnknownPolicy | Code::UnknownPlan) && self.is_up_to_date.get().is_some_and(|is| !is()) {
+        if matches!(code, Code::UnknownPolicy | Code::UnknownPlan) && self.is_stale() {
             return problem.unconfirmed().encode();
         }
         let mut response = problem.encode();
         let is_known = || context.headers().is_ok_and(|headers| self.callers.get(headers.token.as_deref()).is_some());
-        if code == Code::Malformed && (!self.has_tls || is_known()) {
+        let is_invalid = matches!(code, Code::Malformed | Code::BodyTooLarge | Code::UnsupportedMediaType);
+        if is_invalid && (!self.has_tls || is_known()) {
             NotServed::mark(&mut response, Reason::Invalid, "");
         }
         response
@@ -221,6 +226,10 @@ impl Executor {
             Call::Release(handle) => {
                 let limits = limits().await?;
                 Ok(stored(&json!({ "released": limits.release(&handle).await? }), &limits))
+            }
+            // The list has no place for a warning.
+            Call::Billing(call) if matches!(*call, BillingCall::Plans) && self.is_stale() => {
+                Err(Problem::new(Code::Unavailable, "the plans may have changed").unconfirmed())
             }
             Call::Billing(call) => Ok(ok(&Box::pin(self.billing(headers, *call)).await?)),
         }

@@ -44,6 +44,7 @@ use self::call::Route;
 use self::cluster::Remote;
 use self::execute::{Executor, RequestContext};
 pub use self::options::{Options, SetupError};
+pub use self::problem::reason_of;
 use self::problem::{Code, Problem};
 use self::request::read_body;
 use self::routes::ROUTES;
@@ -97,9 +98,12 @@ impl Api {
     async fn serve(&self, route: &Route, request: Request) -> Result<Response, Problem> {
         let (parts, body) = request.into_parts();
         // Reading the body first keeps the connection usable after a refusal.
-        let body = read_body(body).await?;
+        let body = read_body(body).await;
         let context = RequestContext::new(&parts);
-        let result = self.0.serve(&context, route.decode(&body)).await;
+        let result = match body {
+            Ok(body) => self.0.serve(&context, route.decode(&body)).await,
+            Err(problem) => Err(problem),
+        };
         let mut response = result.unwrap_or_else(|problem| self.0.refuse(&context, problem));
         if parts.headers.contains_key(batch::DISCOVERY) {
             response.headers_mut().insert(batch::DISCOVERY, caps::BATCH_CALLS.into());

@@ -11,6 +11,11 @@ use serde::Serialize;
 use super::{caps, response};
 use crate::unserved::{NotServed, Reason};
 
+/// Returns the reason under which a server counts a call that its client has failed with `error`.
+pub fn reason_of(error: &Error) -> Reason {
+    Code::of(error.kind()).reason()
+}
+
 /// The cause of an error, which callers match on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]

@@ -130,7 +130,10 @@ async fn respond(
     if in_flight.0.is_last_response() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    server.responses.record(route, &response, start.elapsed());
+    // The alert on a route's errors must not fire for a stranger.
+    let is_stranger = || NotServed::of(&response).is_some_and(|it| it.reason == Reason::Unauthenticated);
+    let label = if response.status().is_server_error() && is_stranger() { metrics::Route::OTHER } else { route };
+    server.responses.record(label, &response, start.elapsed());
     // A batch counts each of its calls.
     let is_call = route != metrics::Route::BATCH && (is_api || route != metrics::Route::OTHER);
     unserved::OF_SERVERS.add_response(&response, is_call);

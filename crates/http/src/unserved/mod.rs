@@ -10,8 +10,9 @@ mod reason;
 mod tests;
 
 use std::collections::VecDeque;
+use std::error::Error as _;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use http::Response;
@@ -68,8 +69,9 @@ pub struct Lasting {
     pub example: String,
 }
 
-/// A response extension that says why the call got no decision.
-#[derive(Clone, Debug)]
+/// A response extension that says why the call got no decision. A gRPC status carries it as its source.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{error}")]
 #[non_exhaustive]
 pub struct NotServed {
     pub reason: Reason,
@@ -77,8 +79,22 @@ pub struct NotServed {
 }
 
 impl NotServed {
+    pub fn new(reason: Reason, error: impl Into<String>) -> NotServed {
+        NotServed { reason, error: error.into() }
+    }
+
     pub fn mark<B>(response: &mut Response<B>, reason: Reason, error: impl Into<String>) {
-        response.extensions_mut().insert(NotServed { reason, error: error.into() });
+        response.extensions_mut().insert(NotServed::new(reason, error));
+    }
+
+    pub fn mark_status(status: &mut tonic::Status, reason: Reason) {
+        status.set_source(Arc::new(NotServed::new(reason, status.message())));
+    }
+
+    /// Returns the mark of `response`, or of its gRPC status.
+    pub fn of<B>(response: &Response<B>) -> Option<&NotServed> {
+        let of_status = || response.extensions().get::<tonic::Status>()?.source()?.downcast_ref();
+        response.extensions().get().or_else(of_status)
     }
 }
 
@@ -131,7 +147,7 @@ impl Unserved {
 
     /// Counts the response of an HTTP server. One without [`NotServed`] counts only if `is_call`, and then by its status.
     pub(crate) fn add_response<B>(&self, response: &Response<B>, is_call: bool) {
-        if let Some(NotServed { reason, error }) = response.extensions().get() {
+        if let Some(NotServed { reason, error }) = NotServed::of(response) {
             return self.add(*reason, 1, error);
         }
         if !is_call {

@@ -78,12 +78,16 @@ reasons! {
     Conflict: "conflict", None, Any;
     Invalid: "invalid", Caller, Share;
     UnknownPolicy: "unknown_policy", Caller, Any;
+    /// A proxy asks forward auth from an address that the rules do not trust.
+    UntrustedProxy: "untrusted_proxy", Caller, Share;
     /// The caller's role or patterns do not allow the call.
     Forbidden: "forbidden", Credentials, Any;
     /// The cluster has issued the credentials, but they have expired or were revoked.
     CredentialsEnded: "credentials_ended", Credentials, Any;
     /// A trusted CA has signed the caller's certificate, but it has expired.
     CertificateExpired: "certificate_expired", Credentials, Any;
+    /// A proxy asks a gateway that has no rules for it.
+    NoRules: "no_rules", Cluster, Share;
     ConnectionLimit: "connection_limit", Cluster, Any;
     /// A memory budget of a shard is full.
     TableFull: "table_full", Cluster, Any;

@@ -44,3 +44,11 @@ pub(crate) const ACKNOWLEDGMENT_SAMPLES: usize = 8;
 pub(crate) const ACKNOWLEDGMENT_TTL: quorate_core::Micros = quorate_core::Micros(10_000_000);
 /// A follower that has acknowledged no entry for this long is as slow as that wait.
 pub(crate) const ACKNOWLEDGMENT_STALL: quorate_core::Micros = quorate_core::Micros(2_000_000);
+/// Longest measurement of a disk before a drain. A disk that completes no sync within it counts as stalled.
+pub(crate) const DISK_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Most syncs of one such measurement, so that a single stall does not count.
+pub(crate) const DISK_PROBES: usize = 3;
+/// A sync that is faster than this ends the measurement.
+pub(crate) const DISK_PROBE_FAST: Duration = Duration::from_millis(10);
+/// Time for which the measurement counts. It covers both judgments of one drain.
+pub(crate) const DISK_PROBE_TTL: Duration = Duration::from_secs(4);

@@ -53,6 +53,8 @@ pub const RESERVED_CONNECTIONS: usize = 2 * NODES;
 pub const RESERVED_FILES: usize = RESERVED_CONNECTIONS + 192;
 /// Timeout for a new connection to send its preface, and for a framed one to send its headers.
 pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A gRPC call with a shorter deadline than this fails by its caller's mistake.
+pub(crate) const HOPELESS_DEADLINE: Duration = Duration::from_millis(1);
 /// Timeout for a reserved connection to make a peer or admin call. Equals the time that a peer waits for a connection.
 pub const RESERVED_CONNECTION_TIMEOUT: Duration = PEER_CONNECT_TIMEOUT;
 /// Time for which a reserved connection stays open after a client call on it was rejected, so that the client receives

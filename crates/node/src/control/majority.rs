@@ -15,6 +15,7 @@ use quorate_core::{GroupId, NodeId};
 use quorate_proto::v1;
 
 use super::placement::repair::{DISK_FULL, DISK_NEARLY_FULL, is_down};
+use crate::caps;
 use crate::fitness::DELAYS_COMMITS;
 
 /// The service that a group's callers get.
@@ -257,7 +258,8 @@ impl<'a> Majority<'a> {
         let measured = leader.and_then(|leader| leader.acknowledgments.iter().find(|follower| follower.node == node.0));
         let estimate_us = status.sync_us.saturating_add(status.round_trip_us);
         let has_symptom = self.warns(node, &DELAYS_COMMITS) && !(self.keeps_leader && measured.is_some());
-        has_symptom || is_late(measured.map_or(estimate_us, |follower| follower.latency_us))
+        let is_stalled = u128::from(status.sync_us) >= caps::DISK_PROBE_TIMEOUT.as_micros();
+        has_symptom || is_stalled || is_late(measured.map_or(estimate_us, |follower| follower.latency_us))
     }
 
     fn is_nearly_full(self, node: NodeId) -> bool {
@@ -315,6 +317,10 @@ mod tests {
                 ("lags", _) => shard.replicas[0].lagging.push(node.id),
                 ("failed", _) => shard.replicas[node.id as usize - 1].problem = "it has stopped".into(),
                 ("syncs slowly", _) => node.sync_us = 60_000,
+                ("stalls", _) => (node.sync_us, node.deadline_us) = (1_000_000, 0),
+                ("has acknowledged", _) => {
+                    shard.replicas[0].acknowledgments.push(v1::Acknowledgment { node: node.id, latency_us: 1_000 })
+                }
                 ("acknowledges late", _) => {
                     shard.replicas[0].acknowledgments.push(v1::Acknowledgment { node: node.id, latency_us: 60_000 })
                 }
@@ -339,6 +345,7 @@ mod tests {
         for (faults, expected) in [
             ("", [OK, OK, OK]),
             ("2 acknowledges late", [sick, OK, sick]),
+            ("2 has acknowledged, 2 stalls", [sick, OK, sick]),
             ("2 disk_nearly_full", [full(2), OK, full(2)]),
             ("2 disk_nearly_full, 3 disk_nearly_full", [full(2), OK, OK]),
             ("1 disk_nearly_full, 2 disk_nearly_full, 3 disk_nearly_full", [OK; 3]),

@@ -87,6 +87,12 @@ impl Cluster for Node {
         self.member.get().is_none_or(|member| member.fitness().is_responsive(node))
     }
 
+    async fn probe_disk(&self) {
+        if let Some(member) = self.member() {
+            member.probe_disk().await;
+        }
+    }
+
     async fn propose(&self, command: ControlCommand) -> Result<ControlAnswer, ProposeError> {
         match self.member() {
             Some(member) => upgrade::propose(self, &member, &command).await,

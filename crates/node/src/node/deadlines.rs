@@ -23,7 +23,7 @@ pub(super) fn names_cause(advice: &NodeProblem) -> bool {
 }
 
 /// Returns whether the node with `status` knows no leader of a shard, or reaches no majority of its voters.
-fn lacks_majority(status: &NodeStatus) -> bool {
+pub(super) fn lacks_majority(status: &NodeStatus) -> bool {
     let is_lost = |replica: &ReplicaStatus| {
         let reached = |nodes: &[u64]| nodes.iter().filter(|node| !status.broken_links.contains(node)).count();
         let has_majority = replica.voters.iter().all(|set| reached(&set.nodes) * 2 > set.nodes.len());

@@ -7,9 +7,10 @@ use quorate_proto::problem::{CALLER_ERROR, CALLER_REFUSED, CALLS_FAILING, CALLS_
 use quorate_proto::v1::{self, NodeProblem};
 
 use super::Node;
-use super::deadlines::names_cause;
+use super::deadlines::{lacks_majority, names_cause};
 use crate::auth::{CREDENTIALS_REFUSED, SEVERAL_PRINCIPALS};
 
+const HTTP_API: &str = "its HTTP API";
 const CAUSE_UNKNOWN: &str = "if health names no other fault, the cause is unknown: read the logs of this node and of the \
                              shards' leaders";
 const REDUCE_LOAD: &str = "find the busiest keys and callers with `quorate top`, and check the disks";
@@ -25,7 +26,7 @@ impl Node {
     /// Returns the findings on unserved callers that `status` does not explain yet.
     pub(super) fn advice_on_unserved(&self, status: &v1::NodeStatus) -> Vec<NodeProblem> {
         let mut findings = Vec::new();
-        for (subject, (_, port)) in ["it", "its HTTP API"].into_iter().zip(self.ports()) {
+        for (subject, (_, port)) in ["it", HTTP_API].into_iter().zip(self.ports()) {
             let runs = Reason::ALL.iter().filter_map(|reason| port.lasting(*reason));
             findings
                 .extend(runs.filter(|run| !is_explained(run.reason, status)).filter_map(|run| finding(subject, &run)));
@@ -39,7 +40,9 @@ fn is_explained(reason: Reason, status: &v1::NodeStatus) -> bool {
     match reason {
         Reason::Forbidden | Reason::CredentialsEnded => advice.any(|advice| advice.code == CREDENTIALS_REFUSED),
         Reason::TableFull => status.memory_pressure.iter().any(|owner| owner.refused_ago_us.is_some()),
-        Reason::Overloaded | Reason::Deadline | Reason::Uncommitted | Reason::Unavailable => advice.any(names_cause),
+        Reason::Overloaded | Reason::Deadline | Reason::Uncommitted | Reason::Unavailable => {
+            lacks_majority(status) || advice.any(names_cause)
+        }
         _ => false,
     }
 }
@@ -49,6 +52,8 @@ fn finding(subject: &str, run: &Lasting) -> Option<NodeProblem> {
     let undecided = if run.is_total { CALLS_UNDECIDED } else { CALLS_FAILING };
     let (code, why, remedy) = match run.reason {
         Reason::Redirect | Reason::Unauthenticated | Reason::Conflict => return None,
+        Reason::UntrustedProxy => (CALLER_ERROR, "their proxy is not trusted", "list it in `trusted_proxies`"),
+        Reason::NoRules => (undecided, "it has no rules for the proxy", "give it the rules"),
         Reason::Invalid => (CALLER_ERROR, "they are invalid", "correct the caller, whose error has the details"),
         Reason::UnknownPolicy => (
             CALLER_ERROR,
@@ -63,6 +68,11 @@ fn finding(subject: &str, run: &Lasting) -> Option<NodeProblem> {
             CALLER_REFUSED,
             "a caller's certificate has expired",
             "no fallback covers that, so issue another with `quorate cert client NAME --force`",
+        ),
+        Reason::ConnectionLimit if subject == HTTP_API => (
+            CONNECTIONS_REFUSED,
+            "it is at its limit of connections",
+            "raise the limit on open files (`ulimit -n`, or LimitNOFILE=), or find the client that opens too many with `ss -tn`",
         ),
         Reason::ConnectionLimit => (
             CONNECTIONS_REFUSED,
@@ -98,6 +108,14 @@ mod tests {
     use quorate_http::unserved::Fault;
 
     use super::*;
+
+    #[test]
+    fn shard_without_a_majority_blames_nothing_else() {
+        let replicas = vec![v1::ReplicaStatus { shard: 1, voter: true, leader: 0, ..Default::default() }];
+        let status = v1::NodeStatus { replicas, ..Default::default() };
+        let reasons = [Reason::Deadline, Reason::Unavailable, Reason::NoLeader, Reason::UnknownPolicy];
+        assert_eq!(reasons.map(|reason| is_explained(reason, &status)), [true, true, false, false]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn every_reason_that_lasts_gives_a_finding_or_is_harmless() {

@@ -14,6 +14,8 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
+use super::timeout;
+use crate::caps;
 use crate::metrics::reason_of_status;
 
 /// What the answer to a call says about the service that callers get.
@@ -40,7 +42,8 @@ impl Kind {
         }
     }
 
-    fn count(self, response: &Response<Body>, unserved: &Unserved) {
+    /// `is_hopeless` says whether the call's deadline was too short for any cluster.
+    fn count(self, response: &Response<Body>, is_hopeless: bool, unserved: &Unserved) {
         if let Some(NotServed { reason, error, .. }) = response.extensions().get() {
             return unserved.add(*reason, 1, error);
         }
@@ -52,6 +55,7 @@ impl Kind {
         let reason = match (self, reason_of_status(status.code(), trailer.unwrap_or_default(), status.message())) {
             (Kind::Keys, Some(Reason::UnknownPolicy)) => Reason::Conflict,
             (Kind::Other, _) | (_, None) => return,
+            (_, Some(Reason::Deadline | Reason::Uncommitted | Reason::Unavailable)) if is_hopeless => Reason::Invalid,
             (_, Some(reason)) => reason,
         };
         unserved.add(reason, 1, status.message());
@@ -88,7 +92,9 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let (kind, unserved) = (Kind::of(request.uri().path()), Arc::clone(&self.unserved));
-        self.services.call(request).inspect_ok(move |response| kind.count(response, &unserved)).boxed()
+        let timeout = request.headers().get(timeout::HEADER).and_then(|text| timeout::parse(text.to_str().ok()?));
+        let is_hopeless = timeout.is_some_and(|timeout| timeout < caps::HOPELESS_DEADLINE);
+        self.services.call(request).inspect_ok(move |response| kind.count(response, is_hopeless, &unserved)).boxed()
     }
 }
 
@@ -100,7 +106,7 @@ mod tests {
     fn errors_count_only_if_a_caller_goes_without_its_decision() {
         let counted = |method: &str, response: Response<Body>| {
             let unserved = Unserved::default();
-            Kind::of(&format!("/quorate.v1.{method}")).count(&response, &unserved);
+            Kind::of(&format!("/quorate.v1.{method}")).count(&response, false, &unserved);
             Reason::ALL.iter().copied().find(|reason| unserved.total(*reason) > 0)
         };
         let missing = || Status::not_found("missing").into_http();
@@ -110,5 +116,14 @@ mod tests {
         assert_eq!(counted("Limits/Check", Response::default()), None);
         let expired = refuse(Reason::CredentialsEnded, Status::unauthenticated("expired"));
         assert_eq!(counted("Admin/PolicyGet", expired), Some(Reason::CredentialsEnded));
+    }
+
+    #[test]
+    fn deadline_that_no_cluster_could_meet_is_the_callers_mistake() {
+        let unserved = Unserved::default();
+        for is_hopeless in [true, true, false] {
+            Kind::Limits.count(&Status::unavailable("the deadline has passed").into_http(), is_hopeless, &unserved);
+        }
+        assert_eq!([Reason::Invalid, Reason::Unavailable].map(|reason| unserved.total(reason)), [2, 1]);
     }
 }

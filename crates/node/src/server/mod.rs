@@ -21,6 +21,7 @@ mod handshake;
 pub(crate) mod memory_budget;
 mod metrics_http;
 pub(crate) mod per_address;
+pub(crate) mod timeout;
 
 pub use file_limit::connection_limit;
 pub use grpc::serve;

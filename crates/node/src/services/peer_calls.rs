@@ -13,7 +13,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::control_reply::Reply;
 use quorate_proto::v1::peer_request::Kind;
 
-use super::admin::drain::stop;
+use super::admin::drain::{PROBE_DISK, stop};
 use super::admin::replies::reply_to_wire;
 use super::admin::{Cluster, catch_up};
 use crate::clock::{Clock, clock_to_wire};
@@ -29,6 +29,10 @@ pub fn answer<C: Cluster>(
     match kind {
         Kind::Clock => ready(Ok(clock_to_wire(clock))).boxed(),
         Kind::Status if body.is_empty() => ready(Ok(cluster.status().encode_to_vec().into())).boxed(),
+        Kind::Status if body == PROBE_DISK => {
+            let cluster = Arc::clone(cluster);
+            async move { cluster.probe_disk().map(|()| Ok(Bytes::new())).await }.boxed()
+        }
         Kind::Status => {
             let cluster = Arc::clone(cluster);
             let not_leader = || "this node does not lead the control group".to_owned();

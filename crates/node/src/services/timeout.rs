@@ -6,28 +6,15 @@ use std::time::Duration;
 
 use tonic::metadata::MetadataMap;
 
+use crate::server::timeout;
+
 /// Returns 7/8 of the caller's timeout, which leaves time for the response to arrive, but at most `max`.
 pub(super) fn handler_timeout(metadata: &MetadataMap, max: Duration) -> Duration {
     caller_timeout(metadata).map_or(max, |timeout| (timeout - timeout / 8).min(max))
 }
 
-/// Parses the `grpc-timeout` metadata: up to eight digits, followed by a unit.
 pub(super) fn caller_timeout(metadata: &MetadataMap) -> Option<Duration> {
-    let text = metadata.get("grpc-timeout")?.to_str().ok()?;
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    let number: u64 = digits.parse().ok()?;
-    Some(match unit {
-        "H" => Duration::from_secs(number * 3600),
-        "M" => Duration::from_secs(number * 60),
-        "S" => Duration::from_secs(number),
-        "m" => Duration::from_millis(number),
-        "u" => Duration::from_micros(number),
-        "n" => Duration::from_nanos(number),
-        _ => return None,
-    })
+    timeout::parse(metadata.get(timeout::HEADER)?.to_str().ok()?)
 }
 
 #[cfg(test)]

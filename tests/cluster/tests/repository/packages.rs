@@ -73,7 +73,7 @@ fn inputs_outside_a_package_are_found() {
 fn packaged_sources_read_only_packaged_files() {
     let mut outside = Vec::new();
     for package in packages() {
-        assert!(read(&package.join("Cargo.toml")).contains(EXCLUDE), "{} lacks `{EXCLUDE}`", package.display());
+        assert!(read(package.join("Cargo.toml")).contains(EXCLUDE), "{} lacks `{EXCLUDE}`", package.display());
         for path in files::with_extension(&package, "rs") {
             let file = path.strip_prefix(&package).expect("the file is in the package");
             if is_packaged(file) {
@@ -98,7 +98,7 @@ fn copies_in_packages_match_their_originals() {
         ("LICENSE", "clients/node/LICENSE"),
     ];
     for (original, copy) in licences.chain(others.map(|(original, copy)| (original, root.join(copy)))) {
-        assert!(read(&root.join(original)) == read(&copy), "run `cp {original} {}`", copy.display());
+        assert!(read(root.join(original)) == read(&copy), "run `cp {original} {}`", copy.display());
     }
 }
 

@@ -215,6 +215,17 @@ async fn outage_follows_on_unavailable() {
     service.cluster.set_unavailable(true);
     assert_eq!(service.call(request("ten=a")).await.unwrap_err().code(), tonic::Code::Unknown);
     service.expect(&[("bucket=a", "OK -")]).await;
+    for descriptors in ["ten=a", "bucket=a"] {
+        let response = match service.rls.should_rate_limit(Request::new(request(descriptors))).await {
+            Ok(response) => {
+                let mut plain = http::Response::new(());
+                *plain.extensions_mut() = response.into_parts().2;
+                plain
+            }
+            Err(status) => status.into_http(),
+        };
+        assert_eq!(NotServed::of(&response).map(|mark| mark.reason), Some(Reason::Unavailable), "{descriptors}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

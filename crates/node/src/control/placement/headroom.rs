@@ -56,16 +56,27 @@ fn without_evictable(status: &v1::ClusterStatusResponse) -> v1::ClusterStatusRes
 
 impl Planner<'_> {
     /// Fails if `shard` would nearly fill `to`, and would have less memory there than it had `before`.
-    pub(super) fn ensure_fits(&self, before: &ControlState, shard: &ShardInfo, to: NodeId) -> Result<(), TooSmall> {
-        let share =
-            |node, held: u64| u128::from(self.state_bytes(node)) * u128::from(shard.weight()) / u128::from(held.max(1));
-        let held_by = |state: &ControlState, node| state.shards_of(node).map(ShardInfo::weight).sum::<u64>();
-        let present = shard.holders().map(|node| share(node, held_by(before, node))).min().unwrap_or_default();
-        let shrinks = share(to, held_by(self.state, to) + shard.weight()) < present;
-        if shrinks && self.fits_pool(shard, to, caps::MOVE_USAGE_PERCENT) == Some(false) {
+    fn ensure_fits(&self, before: &ControlState, shard: &ShardInfo, to: NodeId) -> Result<(), TooSmall> {
+        if self.shrinks(before, shard, to) && self.fits_pool(shard, to, caps::MOVE_USAGE_PERCENT) == Some(false) {
             Err(TooSmall(to))
         } else {
             Ok(())
         }
+    }
+
+    /// Like [`ensure_fits`](Self::ensure_fits), but a shard that has not reported its budgets yet does not count as empty.
+    pub(super) fn is_known_to_fit(&self, shard: &ShardInfo, to: NodeId) -> bool {
+        let has_report = |shard: &ShardInfo| self.budgets_of(shard).is_some();
+        let lacks_report =
+            self.state.shards.iter().any(has_report) && !self.state.shards_of(to).chain([shard]).all(has_report);
+        !(lacks_report && self.shrinks(self.state, shard, to)) && self.ensure_fits(self.state, shard, to).is_ok()
+    }
+
+    fn shrinks(&self, before: &ControlState, shard: &ShardInfo, to: NodeId) -> bool {
+        let share =
+            |node, held: u64| u128::from(self.state_bytes(node)) * u128::from(shard.weight()) / u128::from(held.max(1));
+        let held_by = |state: &ControlState, node| state.shards_of(node).map(ShardInfo::weight).sum::<u64>();
+        let present = shard.holders().map(|node| share(node, held_by(before, node))).min().unwrap_or_default();
+        share(to, held_by(self.state, to) + shard.weight()) < present
     }
 }

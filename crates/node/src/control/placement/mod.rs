@@ -165,7 +165,13 @@ impl<'a> Planner<'a> {
     fn replace_leaving(&self, shard: &ShardInfo) -> Option<(ShardId, Vec<NodeId>)> {
         let leaving = shard.replicas.iter().enumerate().filter(|(_, node)| self.is_leaving(**node));
         let (at, node) = leaving.min_by_key(|(_, node)| self.is_reachable(**node))?;
-        self.replaced(shard, at, self.replacement_for(shard, *node)?)
+        let heir = self.replacement_for(shard, *node)?;
+        // The heir may have joined after the removal was accepted.
+        let can_wait = !shard.moving && !self.is_down(*node);
+        if can_wait && headroom::ensure_move_fits(self.state, self.status, shard.id, heir).is_err() {
+            return None;
+        }
+        self.replaced(shard, at, heir)
     }
 
     /// Returns the shard's replicas without a leaving node that no other could replace, if their number is even. One
@@ -234,7 +240,7 @@ impl<'a> Planner<'a> {
             for (at, from) in replicas.filter(|(_, from)| self.is_fully_healthy(shard, Some(**from))) {
                 let others: Vec<NodeId> = shard.replicas.iter().copied().filter(|node| node != from).collect();
                 // An even load is not worth a shard that is short of memory.
-                let has_room = |to: &NodeId| self.fits(shard, *to) && self.ensure_fits(self.state, shard, *to).is_ok();
+                let has_room = |to: &NodeId| self.fits(shard, *to) && self.is_known_to_fit(shard, *to);
                 let Some(to) = self.candidates(&shard.replicas, &others).into_iter().find(has_room) else { continue };
                 let (before, after) = (self.zone_peers(*from, &others), self.zone_peers(to, &others));
                 let gain =
@@ -313,7 +319,7 @@ impl<'a> Planner<'a> {
         let others: Vec<NodeId> = shard.replicas.iter().copied().filter(|node| *node != leaving).collect();
         let can = |heir: &NodeId| !shard.replicas.contains(heir) && self.can_join(*heir, &others);
         let best = heir.filter(can).or_else(|| self.least_loaded(shard, &shard.replicas, &others));
-        // A removal goes ahead even if no node has the memory.
+        // A dead node is replaced even if no node has the memory.
         best.or_else(|| self.candidates(&shard.replicas, &others).first().copied())
     }
 

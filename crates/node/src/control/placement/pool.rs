@@ -407,7 +407,7 @@ impl Planner<'_> {
     }
 
     /// Returns the most recent report on the budgets of `shard`.
-    fn budgets_of(&self, shard: &ShardInfo) -> Option<&v1::ReplicaStatus> {
+    pub(super) fn budgets_of(&self, shard: &ShardInfo) -> Option<&v1::ReplicaStatus> {
         let reports = shard.holders().filter_map(|node| self.replica(shard.id, node));
         reports.filter(|report| report.budgets.len() == Budget::ALL.len()).max_by_key(|report| report.applied_index)
     }

@@ -108,7 +108,7 @@ impl Planner<'_> {
         self.is_down(node) && self.leading_replica(shard.id).is_some_and(|leader| !votes(leader))
     }
 
-    fn is_down(&self, node: NodeId) -> bool {
+    pub(super) fn is_down(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_none_or(|status| is_down(status))
     }
 

@@ -7,13 +7,14 @@
 //! ```
 //!
 //! `replicas` starts and stops shard replicas, `children` prepares those that a split creates, `recovery` repairs those
-//! that lost state, `leadership` changes leaders and voters, `fitness` probes the peers, and `health` reports status and
+//! that lost state, `leadership` changes leaders and voters, `fitness` probes the peers, `disk_probe` the disk, and `health` reports status and
 //! warnings.
 //!
 //! Invariant: the failure of any component fails the whole node. A node that kept running without one of its groups
 //! would serve stale state.
 
 mod children;
+mod disk_probe;
 mod error;
 mod fitness;
 mod health;
@@ -87,6 +88,8 @@ pub(super) struct RunningMember {
     /// The time at which the control group was started.
     started: Instant,
     disk_guard: Mutex<DiskGuard>,
+    /// The time of the last requested measurement of the disk, and its result.
+    last_probe: Mutex<Option<(Instant, std::time::Duration)>>,
     fitness: Mutex<Fitness>,
     metrics: Arc<ShardMetrics>,
     /// Whether the node is about to stop.
@@ -182,6 +185,7 @@ impl RunningMember {
             is_current: AtomicBool::new(false),
             started: Instant::now(),
             disk_guard,
+            last_probe: Mutex::default(),
             fitness,
             metrics: Arc::default(),
             is_stopping: AtomicBool::new(false),
@@ -279,11 +283,6 @@ impl RunningMember {
     /// Returns whether the control state is known to lack no change but the most recent ones.
     pub(super) fn is_up_to_date(&self) -> bool {
         self.control.is_up_to_date()
-    }
-
-    /// Returns the time that a sync of the log takes, apart from single stalls.
-    pub(super) fn sync_latency(&self) -> std::time::Duration {
-        self.log.sustained_sync_latency()
     }
 
     /// Returns the IDs of the peers that this node cannot reach directly.

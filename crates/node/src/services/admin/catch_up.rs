@@ -49,6 +49,17 @@ impl Freshness {
         if answered * 2 < all { Freshness::Stale } else { Freshness::Current }
     }
 
+    /// Judges the `status` that `cluster` has assembled. Its members and placement are those of this node's control state.
+    pub(crate) fn of_status(cluster: &dyn Cluster, status: &v1::ClusterStatusResponse) -> Freshness {
+        let replicas = || status.control.iter().flat_map(|control| &control.replicas);
+        let own = replicas().find(|replica| Some(replica.node) == cluster.me().map(|me| me.0));
+        let is_behind = own.is_some_and(|own| replicas().any(|other| other.applied_index > own.applied_index));
+        if is_behind && !cluster.is_up_to_date() {
+            return Freshness::Stale;
+        }
+        Freshness::of_answers(status.nodes.iter().filter(|node| node.reachable).count(), status.nodes.len())
+    }
+
     /// Labels the outcome of a stale read, so that the caller prefers another node's.
     pub(crate) fn label<A>(self, mut outcome: Result<Response<A>, Status>) -> Result<Response<A>, Status> {
         if self == Freshness::Stale {

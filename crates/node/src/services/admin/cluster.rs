@@ -58,6 +58,8 @@ pub trait Cluster: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Option<SnapshotOut>, CallError>>;
     /// Returns this node's own status.
     fn status(&self) -> v1::NodeStatus;
+    /// Measures this node's disk, so that its next status is recent even if the cluster is idle.
+    async fn probe_disk(&self) {}
     /// Records the number of clients in the whole cluster.
     fn hear_of_clients(&self, total: u64);
     /// Like [`hear_of_clients`](Self::hear_of_clients), with the groups of clients that have policy patterns. By default

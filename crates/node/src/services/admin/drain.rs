@@ -7,6 +7,8 @@
 //! The first judgment changes nothing if it refuses, and also covers a drained node of an earlier release. The second
 //! follows the announcement, so of two concurrent drains at least one sees the other.
 
+use bytes::Bytes;
+use futures::future::{join, join_all};
 use quorate_core::{GroupId, NodeId};
 use quorate_proto::v1::{self, peer_request::Kind};
 use tonic::Status;
@@ -20,6 +22,9 @@ use crate::control::ControlState;
 use crate::control::majority::{Harm, Majority};
 use crate::transport::CallError;
 
+/// The body of a status request that asks for [`Cluster::probe_disk`]. An older node takes it for another harmless question.
+pub(crate) const PROBE_DISK: Bytes = Bytes::from_static(&[2]);
+
 /// Asks a node to transfer its leaderships and shut down.
 pub(super) async fn drain(
     cluster: &dyn Cluster,
@@ -32,7 +37,7 @@ pub(super) async fn drain(
     }
     let is_own = Some(node) == cluster.me();
     if !request.force {
-        let status = query_status(cluster).await;
+        let status = evidence(cluster).await;
         match ensure_can_spare(&status, node) {
             // The drained node may see more than this one.
             Err(refusal) if refusal.harm == Harm::NoEvidence && !is_own => {}
@@ -44,12 +49,21 @@ pub(super) async fn drain(
     if is_own {
         return Ok(stop(cluster, is_final).await?);
     }
-    let response = cluster.call(node, Kind::Drain, vec![u8::from(is_final)].into(), 3 * caps::STATUS_TIMEOUT).await;
+    let response = cluster.call(node, Kind::Drain, vec![u8::from(is_final)].into(), 4 * caps::STATUS_TIMEOUT).await;
     response.map(drop).map_err(|error| match error {
         CallError::Remote { problem, .. } => Status::failed_precondition(problem),
         CallError::Lost { .. } => unknown_outcome(&error.to_string()),
         CallError::Unreachable { .. } | CallError::WrongPeer { .. } => Status::unavailable(error.to_string()),
     })
+}
+
+/// Returns the cluster's status, after the nodes that respond have measured their disks.
+async fn evidence(cluster: &dyn Cluster) -> v1::ClusterStatusResponse {
+    let nodes = Vec::from_iter(cluster.state().iter().flat_map(|state| state.nodes.keys().copied()));
+    let peers = nodes.into_iter().filter(|node| Some(*node) != cluster.me() && cluster.is_responsive(*node));
+    let timeout = caps::DISK_PROBE_TIMEOUT + caps::STATUS_TIMEOUT / 4;
+    join(cluster.probe_disk(), join_all(peers.map(|node| cluster.call(node, Kind::Status, PROBE_DISK, timeout)))).await;
+    query_status(cluster).await
 }
 
 /// Returns whether `node` reports that its link to every node that has answered is broken.
@@ -104,7 +118,7 @@ pub(crate) async fn stop(cluster: &dyn Cluster, force: bool) -> Result<(), Quoru
         guard.confirmed = true;
     }
     if !force && let Some(node) = cluster.me() {
-        ensure_can_spare(&query_status(cluster).await, node)?;
+        ensure_can_spare(&evidence(cluster).await, node)?;
     }
     guard.confirmed = true;
     cluster.drain();

@@ -37,14 +37,18 @@ pub(super) async fn remove(
     let command = ControlCommand::RemoveNode { node, heir: node_from_wire(heir), undo };
     if !undo
         && let Some(state) = cluster.state()
-        && state.nodes.get(&node).is_some_and(|node| !node.is_leaving())
+        && let Some(info) = state.nodes.get(&node)
     {
         let mut leaving = ControlState::clone(&state);
         leaving.apply(command.clone());
         // The rebalancer tests each move again, so a removal need not fail because a silent node delays the status.
         let status = tokio::time::timeout(timeout / 2, query_status(cluster)).await.unwrap_or_default();
-        ensure_removable(&leaving, &status, node)
-            .map_err(|(group, harm)| harmful(harm, format!("cannot remove {node}: {} {harm}", group_name(group))))?;
+        if !info.is_leaving() {
+            ensure_removable(&leaving, &status, node).map_err(|(group, harm)| {
+                harmful(harm, format!("cannot remove {node}: {} {harm}", group_name(group)))
+            })?;
+        }
+        // This also says why a removal waits that has begun.
         match ensure_removal_fits(&leaving, &status, node) {
             Err(lack) if is_up(&status, node) => return Err(final_refusal(format!("cannot remove {node}: {lack}"))),
             // A shard that is short of memory is better than one that is short of a replica.

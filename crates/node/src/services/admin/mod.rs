@@ -260,8 +260,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
             check_cluster_id(&state.name, state.cluster(), request.metadata())?;
         }
         let status = self.status_for(&Access::of(request.extensions())).await;
-        let answered = status.nodes.iter().filter(|node| node.reachable).count();
-        Freshness::of_answers(answered, status.nodes.len()).label(Ok(self.respond(status)))
+        Freshness::of_status(&*self.cluster, &status).label(Ok(self.respond(status)))
     }
 
     async fn policy_apply(

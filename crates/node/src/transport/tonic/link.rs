@@ -21,6 +21,7 @@ use bytes::Bytes;
 use futures::future::OptionFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, Stream, StreamExt};
+use quorate_client::wire::WireError;
 use quorate_core::NodeId;
 use quorate_proto::{framing, v1};
 use quorate_tls::Tls;
@@ -134,6 +135,9 @@ async fn open(
             // Other messages with this code come from the check of this node's role.
             Code::PermissionDenied if status.message().starts_with("this is node ") => wrong_peer(true),
             Code::FailedPrecondition => wrong_peer(false),
+            Code::Unauthenticated | Code::PermissionDenied => {
+                unreachable(WireError::denied(status_message(&status)).to_string())
+            }
             _ => unreachable(status_message(&status)),
         }
     })?;

@@ -300,3 +300,30 @@ fn replacement_needs_the_memory_for_the_enforced_state() {
     assert_eq!(fits(|pooled| pooled.flood_in_shadow(Budget::Keys), 8 * MIB), (true, true));
     assert_eq!(fits(|_| {}, 8 * MIB), (true, true));
 }
+
+#[test]
+fn waiting_removal_gives_nothing_to_a_small_node_unless_the_old_one_is_down() {
+    let mut pooled = Pooled::new(64 * MIB);
+    pooled.flood(Budget::Keys, 3);
+    pooled.cluster.state.apply(ControlCommand::RemoveNode { node: NodeId(3), heir: None, undo: false });
+    pooled.cluster.join(4);
+    let moves = |pooled: &Pooled| {
+        let steps = next(&pooled.cluster.state, &pooled.status());
+        steps.iter().any(|step| matches!(step, Step::Agree(ControlCommand::PlaceShard(..))))
+    };
+    assert!(moves(&pooled));
+    pooled.state_bytes[3] = 8 * MIB;
+    assert!(!moves(&pooled));
+    pooled.cluster.kill(NodeId(3));
+    assert!(moves(&pooled));
+}
+
+#[test]
+fn shard_without_a_report_is_not_balanced_onto_a_small_node() {
+    let mut pooled = Pooled::new(64 * MIB);
+    pooled.flood(Budget::Keys, 3);
+    pooled.cluster.join(4);
+    (pooled.state_bytes[3], pooled.reporting) = (8 * MIB, 0..1);
+    let steps = next(&pooled.cluster.state, &pooled.status());
+    assert!(!steps.iter().any(|step| matches!(step, Step::Agree(ControlCommand::PlaceShard(..)))), "{steps:?}");
+}
