@@ -249,6 +249,16 @@ async fn distant_node_keeps_its_shards_while_an_old_rebalancer_would_return_them
 }
 
 #[tokio::test]
+async fn distant_node_does_not_recover_because_one_of_four_is_down() {
+    let mut model = Model::new(4);
+    assert_eq!(model.run(9, first_is_far).codes()[0], "distant");
+    model.run(30, |link, round| if link[1] == 3 { None } else { first_is_far(link, round) });
+    assert_eq!(model.codes()[0], "distant");
+    model.run(30, |link, _| (link[1] != 3).then_some(2));
+    assert_eq!(model.codes()[0], "");
+}
+
+#[tokio::test]
 async fn stalled_link_of_a_lossy_node_does_not_count_against_its_other_end() {
     let mut model = Model::new(3);
     model.run(6, |link, round| if link == [0, 1] { None } else { first_is_lossy(link, round) });

@@ -87,6 +87,8 @@ pub struct Observations {
     pub probation_us: BTreeMap<MachineId, i64>,
     /// The machine whose disk completes no job at present.
     pub hung_disk: Option<MachineId>,
+    /// The machine whose disk has no free byte for longer than the deadline of a snapshot.
+    pub full_disk: Option<MachineId>,
     /// The first cluster whose control state was observed.
     pub cluster: Option<ClusterId>,
     /// The applied entries of each group, by index.

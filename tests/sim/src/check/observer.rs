@@ -204,7 +204,13 @@ impl Observer {
                 self.record_compaction(machine, &mut covered, group, (snapshot, purged));
                 let (purges, growth) = bounds.entry(group).or_default();
                 let is_hung = self.observations().hung_disk == Some(machine);
-                let grown = if is_hung { growth.poll_hung(&replica) } else { growth.poll(&replica, marks.len()) };
+                let has_space = self.observations().full_disk != Some(machine);
+                let grown = match (is_hung, has_space) {
+                    (true, _) => growth.poll_hung(&replica),
+                    (false, true) => growth.poll(&replica, marks.len()),
+                    // No snapshot can be written, and the disk itself bounds the log. The deadline resumes afterward.
+                    (false, false) => Ok(()),
+                };
                 let found = purges.poll(snapshot, purged, !replica.lagging.is_empty()).and(grown);
                 let locate = |problem: String| format!("the log of {group} on machine {machine}: {problem}");
                 self.report("bounded", found.map_err(locate));

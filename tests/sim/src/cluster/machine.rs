@@ -123,8 +123,9 @@ pub struct NodeMachine {
 }
 
 impl NodeMachine {
-    /// Creates machine `machine_id` as a spare that has never been started.
-    pub fn new(machine_id: MachineId, seed: u64, shared: Shared) -> NodeMachine {
+    /// Creates machine `machine_id` as a spare that has never been started. Its monotonic clock may be off by `drift`
+    /// thousandths.
+    pub fn new(machine_id: MachineId, seed: u64, drift: u32, shared: Shared) -> NodeMachine {
         NodeMachine {
             machine_id,
             role: Role::Spare,
@@ -138,7 +139,7 @@ impl NodeMachine {
             old_segments: OldSegments::new(),
             aged_log_end: AgedLogEnd::default(),
             clock: ClockError::default(),
-            rate: ClockRate([980, 1_000, 1_020][(seed % 3) as usize]),
+            rate: ClockRate([1_000 - drift, 1_000, 1_000 + drift][(seed % 3) as usize]),
             seed,
             boots: 0,
             wipes: 0,

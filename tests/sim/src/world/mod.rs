@@ -66,6 +66,7 @@ use crate::environment::tap::Tap;
 use crate::schedule::action::Action;
 use crate::schedule::options::Options;
 use crate::schedule::plan::Plan;
+use crate::schedule::theme::Theme;
 use crate::workload::history::History;
 
 /// The time that prepaid customers get before the faults, in microseconds. Making a total final takes over 64 periods.
@@ -154,8 +155,10 @@ impl World {
             coverage,
             snapshot_space: SnapshotSpace::default(),
         };
+        // Two faults can leave a node with only its own monotonic clock for 42 s, in which 2% exceed the slack of `time forward`.
+        let drift = if options.theme == Some(Theme::Pairs) { 5 } else { 20 };
         let mut machines: Vec<NodeMachine> = (0..NODE_MACHINES)
-            .map(|machine_id| NodeMachine::new(machine_id, random.random(), shared.clone()))
+            .map(|machine_id| NodeMachine::new(machine_id, random.random(), drift, shared.clone()))
             .collect();
         let clients = runtime(random.random());
         let clients_started = {

@@ -66,6 +66,7 @@ impl World {
         let duration = stays_up::GRACE_US + 2 * (MEASURE_US + ANSWER_TIMEOUT_US) + COMMAND_TIMEOUT_US + SETTLE_US;
         let end = self.now + duration;
         self.shared.observer.observations().hung_disk = pair.victim_of(Trouble::Sick(Symptom::HungDisk));
+        self.shared.observer.observations().full_disk = pair.victim_of(Trouble::FullDisk);
         for (after, action) in pair.actions(&nodes, duration) {
             self.schedule(after, action);
         }
@@ -91,6 +92,7 @@ impl World {
         // This includes the tick in which the faults end.
         self.run_for(end - self.now + self.plan.tick.as_micros() as i64);
         self.shared.observer.observations().hung_disk = None;
+        self.shared.observer.observations().full_disk = None;
         self.keeps_drained_down = false;
         let lasted = before
             .shards
