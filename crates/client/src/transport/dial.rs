@@ -79,16 +79,6 @@ impl Connector {
         if has_tls { dialed.responded().await } else { Ok((dialed.channel, None)) }
     }
 
-    /// Opens a channel in plaintext, and fails if the node says within `patience` that it requires TLS.
-    #[doc(hidden)]
-    pub async fn open_plaintext(self, endpoint: Endpoint, patience: Duration) -> Result<Channel, WireError> {
-        let Dialed { channel, first_response } = self.dial(endpoint).await?;
-        match tokio::time::timeout(patience, first_response).await {
-            Ok(Ok(Err(error))) => Err(handshake_error(&error)),
-            _ => Ok(channel),
-        }
-    }
-
     /// Calls `Endpoint::connect_with_connector`. The box keeps each calling crate from compiling an HTTP/2 client.
     #[doc(hidden)]
     #[inline(never)]

@@ -19,8 +19,6 @@ pub const LINK_MESSAGE_CALLS: usize = 1024;
 pub const LINK_IN_FLIGHT: usize = 64 << 10;
 /// Maximum size of a message between nodes. Larger messages are not decoded.
 pub const PEER_MESSAGE_BYTES: usize = 32 << 20;
-/// Time for which a plaintext link waits for the first bytes of its peer, which show whether that requires TLS.
-pub(crate) const TLS_ALERT_PATIENCE: Duration = Duration::from_millis(250);
 /// Timeout for connecting to another node.
 pub const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between pings on an idle link.

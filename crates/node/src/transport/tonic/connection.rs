@@ -50,7 +50,7 @@ impl DialError {
     }
 }
 
-/// Opens a new connection to node `to`, as [`dial`] does. In plaintext, it also notices a node that requires TLS.
+/// Opens a new connection to node `to`, as [`dial`] does.
 pub(super) async fn connect(
     directory: &Directory,
     to: NodeId,
@@ -58,31 +58,20 @@ pub(super) async fn connect(
 ) -> Result<(Channel, Option<Chain>), CallError> {
     let unknown = || CallError::Unreachable { node: to, problem: "no address is known for the node".to_owned() };
     let address = directory.address(to).ok_or_else(unknown)?;
-    if tls.is_enabled() {
-        return dial(&address, tls).await.map_err(|error| error.unreachable(to));
-    }
-    let endpoint = endpoint(&address).map_err(|error| error.unreachable(to))?;
-    let opened = tls.connector(caps::PEER_CONNECT_TIMEOUT).open_plaintext(endpoint, caps::TLS_ALERT_PATIENCE).await;
-    opened
-        .map(|channel| (channel, None))
-        .map_err(|error| CallError::Unreachable { node: to, problem: error.to_string() })
+    dial(&address, tls).await.map_err(|error| error.unreachable(to))
 }
 
-/// Returns the endpoint of `address`, with the timeouts and window sizes used between nodes.
-fn endpoint(address: &str) -> Result<Endpoint, DialError> {
+/// Opens a connection to `address`, with the timeouts and window sizes used between nodes. Also returns the peer's
+/// certificates if the connection uses TLS.
+pub(super) async fn dial(address: &str, tls: &NodeTls) -> Result<(Channel, Option<Chain>), DialError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|source| DialError::InvalidAddress { address: address.to_owned(), source })?;
-    Ok(endpoint
+    let endpoint = endpoint
         .http2_keep_alive_interval(caps::LINK_PING_INTERVAL)
         .keep_alive_timeout(caps::LINK_PING_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(caps::STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(caps::CONNECTION_WINDOW_BYTES))
-}
-
-/// Opens a connection to `address`. Also returns the peer's certificates if the connection uses TLS.
-pub(super) async fn dial(address: &str, tls: &NodeTls) -> Result<(Channel, Option<Chain>), DialError> {
-    let endpoint = endpoint(address)?;
+        .initial_connection_window_size(caps::CONNECTION_WINDOW_BYTES);
     // The connector's timeout excludes name resolution, which may take longer.
     let connector = tls.connector(caps::PEER_CONNECT_TIMEOUT);
     if tls.is_enabled() {
