@@ -258,7 +258,9 @@ impl<'a> Majority<'a> {
         let measured = leader.and_then(|leader| leader.acknowledgments.iter().find(|follower| follower.node == node.0));
         let estimate_us = status.sync_us.saturating_add(status.round_trip_us);
         let has_symptom = self.warns(node, &DELAYS_COMMITS) && !(self.keeps_leader && measured.is_some());
-        let is_stalled = u128::from(status.sync_us) >= caps::DISK_PROBE_TIMEOUT.as_micros();
+        // An idle cluster has forgotten the deadlines of its callers.
+        let stall = deadline_us.map_or(caps::SUSTAINED_SYNC_ADVICE_THRESHOLD, |_| caps::DISK_PROBE_TIMEOUT);
+        let is_stalled = u128::from(status.sync_us) >= stall.as_micros();
         has_symptom || is_stalled || is_late(measured.map_or(estimate_us, |follower| follower.latency_us))
     }
 
@@ -373,6 +375,16 @@ mod tests {
             assert_eq!([1, 2, 3].map(|node| shard.ensure_can_spare(NodeId(node))), expected, "{faults}");
         }
         assert_eq!(Majority::on(&cluster(3, ""), NodeId(4)).count(), 0);
+    }
+
+    #[test]
+    fn idle_cluster_does_not_count_on_a_slow_disk() {
+        let mut status = cluster(3, "");
+        status.nodes.iter_mut().for_each(|node| node.deadline_us = 0);
+        for (sync_us, expected) in [(60_000, OK), (400_000, Err(Harm::SickNode(NodeId(2))))] {
+            status.nodes[1].sync_us = sync_us;
+            assert_eq!(Majority::of(&status, SHARD).unwrap().ensure_can_spare(NodeId(3)), expected);
+        }
     }
 
     #[test]
