@@ -1,6 +1,6 @@
 //! Compares one node's observations with those of its peers. This module is pure.
 //!
-//! Invariant: a delay becomes a symptom only if a majority of the nodes is known to do much better. So a slow network, slow
+//! Invariant: a delay is a symptom only if a majority of the nodes is known to do much better. So a slow network, slow
 //! disks or overload that affect all nodes make none of them unfit.
 
 use std::time::Duration;
@@ -27,9 +27,6 @@ pub(super) struct Comparison<'a> {
     pub(super) count: usize,
     /// Whether this node's network has been found unstable. Rarer delays then suffice, so that the symptom is steady.
     pub(super) was_unstable: bool,
-    /// Whether this node has had any symptom. Half of the nodes then suffice, so that it does not seem to recover when one
-    /// of four is down.
-    pub(super) had_symptom: bool,
 }
 
 pub(super) fn stands_out(own: Duration, peers: Duration) -> bool {
@@ -89,9 +86,8 @@ impl Comparison<'_> {
     }
 
     fn is_outlier(&self, own: Duration, of_peer: impl Fn(NodeId) -> Option<Duration>) -> bool {
-        let needed = if self.had_symptom { self.count.div_ceil(2) } else { self.count / 2 + 1 };
         own > caps::OUTLIER_MARGIN
-            && met_by(needed, self.peers().filter_map(of_peer)).is_some_and(|peers| stands_out(own, peers))
+            && met_by(self.count / 2 + 1, self.peers().filter_map(of_peer)).is_some_and(|peers| stands_out(own, peers))
     }
 
     fn peers(&self) -> impl Iterator<Item = NodeId> {

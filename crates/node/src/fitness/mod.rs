@@ -196,8 +196,7 @@ impl Fitness {
         self.observe(round, now);
         let measurements = &self.measurements();
         let was_unstable = matches!(self.symptom, Some(Symptom::Unstable(_)));
-        let (count, had_symptom) = (self.peers.len() + 1, self.symptom.is_some());
-        let comparison = Comparison { me: self.me, measurements, count, was_unstable, had_symptom };
+        let comparison = Comparison { me: self.me, measurements, count: self.peers.len() + 1, was_unstable };
         let mut symptom = comparison.symptom(self.load(now), round.latest_sync);
         // A step to a longer round trip looks like jitter until the earlier samples have left their window.
         if matches!(symptom, Some(Symptom::Unstable(_)))

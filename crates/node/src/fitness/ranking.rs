@@ -17,6 +17,7 @@ use std::time::Duration;
 use quorate_core::{GroupId, NodeId};
 use quorate_proto::v1::{self, NodeProblem, Observations};
 
+use super::comparison::stands_out;
 use super::measurements::{Measurements, met_by, shortest_us};
 use super::symptom::{DISK_SLOW, LINK_DOWN, NETWORK_UNSTABLE, STARVED};
 use crate::caps;
@@ -219,9 +220,15 @@ impl Ranking {
         match (rank.is_outside_leader_zone, present.is_in_leader_zone) {
             (false, false) => Verdict::Preferred,
             (true, true) => Verdict::Worse,
-            _ if leaves_callers => Verdict::Worse,
+            _ if leaves_callers || self.is_far_slower(node, leader, replicas) => Verdict::Worse,
             _ => Verdict::Equal,
         }
+    }
+
+    /// Returns whether `node` would lead `replicas` far more slowly than `leader`. It may have no symptom even so, because
+    /// another fault can keep it from standing out among all nodes.
+    fn is_far_slower(&self, node: NodeId, leader: NodeId, replicas: &[NodeId]) -> bool {
+        self.latency(node, replicas).zip(self.latency(leader, replicas)).is_some_and(|(new, old)| stands_out(new, old))
     }
 
     /// Returns the latency of a check if `leader` leads `replicas`.

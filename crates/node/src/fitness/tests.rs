@@ -249,13 +249,11 @@ async fn distant_node_keeps_its_shards_while_an_old_rebalancer_would_return_them
 }
 
 #[tokio::test]
-async fn distant_node_does_not_recover_because_one_of_four_is_down() {
+async fn distant_node_gets_no_leadership_although_a_dead_node_hides_its_symptom() {
     let mut model = Model::new(4);
-    assert_eq!(model.run(9, first_is_far).codes()[0], "distant");
     model.run(30, |link, round| if link[1] == 3 { None } else { first_is_far(link, round) });
-    assert_eq!(model.codes()[0], "distant");
-    model.run(30, |link, _| (link[1] != 3).then_some(2));
     assert_eq!(model.codes()[0], "");
+    assert_eq!(model.successors(1, &[0, 1, 2]), [(2, Equal), (0, Worse)]);
 }
 
 #[tokio::test]
