@@ -8,10 +8,15 @@
 //! succeed or be refused. Either way, checker `stays up` then requires prompt service. A drained node stays down.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use bytes::Bytes;
+use prost::Message as _;
 use quorate_core::NodeId;
 use quorate_node::control::ControlState;
-use quorate_proto::v1;
+use quorate_node::services::Cluster;
+use quorate_node::transport::CallError;
+use quorate_proto::v1::{self, peer_request::Kind};
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tonic::{Code, Status};
@@ -98,7 +103,11 @@ impl World {
         let via = healthy.min_by_key(|(_, node)| (*node == target, *node == other_end)).expect("three nodes").0;
         self.keeps_drained_down = true;
         let answer = self.send_and_wait(via, request, COMMAND_TIMEOUT_US);
-        self.judge_answer(request, truth.expects(request, &state), answer.as_ref());
+        let expected = truth.expects(request, &state);
+        self.judge_answer(request, expected, answer.as_ref());
+        if expected == Expected::Refusal {
+            self.judge_own_refusal(via, target);
+        }
         let is_leaving = matches!((request, &answer), (Request::Remove(_), Some(Ok(()))));
         self.task = is_leaving.then_some(OperatorTask::Remove(machine, target));
         let window = self.now + SETTLE_US..self.now + SETTLE_US + self.plan.fault_duration;
@@ -141,6 +150,25 @@ impl World {
         self.machines[via].spawn(async move { _ = slot.set(call_admin(node, request).await) });
         self.run_until(timeout_us, |_| answer.get().is_some());
         answer.get().cloned()
+    }
+
+    /// Asks `target` itself to drain, as a node that has missed the fault would. It must refuse too, and stay as it was.
+    fn judge_own_refusal(&mut self, via: MachineId, target: NodeId) {
+        let Some(node) = self.shared.nodes.get(via) else { return };
+        let outcome = Arc::new(OnceLock::new());
+        let slot = Arc::clone(&outcome);
+        self.machines[via].spawn(async move {
+            let call = |kind| Cluster::call(&*node, target, kind, Bytes::new(), Duration::from_secs(4));
+            let is_refused = matches!(call(Kind::Drain).await, Err(CallError::Remote { .. }));
+            let status = call(Kind::Status).await.ok().and_then(|body| v1::NodeStatus::decode(body).ok());
+            _ = slot.set((is_refused, status.map(|status| status.stops)));
+        });
+        self.run_until(COMMAND_TIMEOUT_US / 2, |_| outcome.get().is_some());
+        if outcome.get() != Some(&(true, Some(false))) {
+            let problem =
+                format!("{target} must refuse its drain and not stop, but (refused, stops) is {:?}", outcome.get());
+            self.violation("safe commands", &problem);
+        }
     }
 
     fn judge_answer(&self, request: Request, expected: Expected, answer: Option<&Result<(), Status>>) {
