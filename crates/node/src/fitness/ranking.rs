@@ -228,16 +228,28 @@ impl Ranking {
     /// Returns whether `node` would lead `replicas` far more slowly than `leader`. It may have no symptom even so, because
     /// another fault can keep it from standing out among all nodes.
     fn is_far_slower(&self, node: NodeId, leader: NodeId, replicas: &[NodeId]) -> bool {
-        self.latency(node, replicas).zip(self.latency(leader, replicas)).is_some_and(|(new, old)| stands_out(new, old))
+        // A follower that cannot call out still serves the present leader.
+        let own_view = |follower| self.measurements.seen(leader, follower).map(shortest_us).map(Duration::from_micros);
+        let present = self.latency_over(leader, replicas, own_view);
+        self.latency(node, replicas).zip(present).is_some_and(|(new, present)| stands_out(new, present))
     }
 
     /// Returns the latency of a check if `leader` leads `replicas`.
     fn latency(&self, leader: NodeId, replicas: &[NodeId]) -> Option<Duration> {
+        self.latency_over(leader, replicas, |follower| self.measurements.link(leader, follower, shortest_us))
+    }
+
+    fn latency_over(
+        &self,
+        leader: NodeId,
+        replicas: &[NodeId],
+        round_trip: impl Fn(NodeId) -> Option<Duration>,
+    ) -> Option<Duration> {
         let delay = |node: &Observations| Duration::from_micros(node.symptom_delay_us);
         let sync = |node: &Observations| Duration::from_micros(node.usual_sync_us.unwrap_or(node.sync_us));
         let acknowledgment = |follower: &NodeId| {
             let work = self.measurements.of(*follower).map(|follower| delay(follower) + sync(follower));
-            Some(self.measurements.link(leader, *follower, shortest_us)? + work.unwrap_or_default())
+            Some(round_trip(*follower)? + work.unwrap_or_default())
         };
         let own = self.measurements.of(leader)?;
         let majority = met_by(replicas.len() / 2, replicas.iter().filter_map(acknowledgment))?;

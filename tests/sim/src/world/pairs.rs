@@ -9,7 +9,7 @@
 
 use quorate_core::NodeId;
 use quorate_node::control::ControlState;
-use quorate_proto::trailers;
+use quorate_proto::{trailers, v1};
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
 use super::World;
@@ -53,6 +53,16 @@ fn would_harm(pair: &Pair, state: &ControlState, request: Request) -> bool {
     })
 }
 
+/// Returns a move of one replica that would make its shard's service worse, if there is one.
+fn harmful_move(pair: &Pair, state: &ControlState) -> Option<Request> {
+    let mut moves = state.shards.iter().flat_map(|shard| {
+        let free = move || state.nodes.keys().filter(move |node| !shard.replicas.contains(node));
+        let request = move |from: u64, to: u64| Request::Move(v1::ShardMoveRequest { shard: shard.id.0, from, to });
+        shard.replicas.iter().flat_map(move |from| free().map(move |to| request(from.0, to.0)))
+    });
+    moves.find(|request| would_harm(pair, state, *request))
+}
+
 impl World {
     /// Injects two faults as strike 1, sends one command as the CLI would, and compares the service before and after it.
     pub(super) fn run_pair(&mut self) {
@@ -78,7 +88,11 @@ impl World {
         let before = self.control_state().expect("a node is running");
         let members = self.members(&before);
         let (machine, target) = *members.choose(&mut self.random).expect("a cluster has members");
-        let request = self.draw_command(&before, target);
+        let mut request = self.draw_command(&before, target);
+        // Few random moves do harm.
+        if matches!(request, Request::Move(_)) && target.0 % 2 == 1 {
+            request = harmful_move(&pair, &before).unwrap_or(request);
+        }
         self.keeps_drained_down = true;
         let is_accepted = self.send_like_cli(&pair, machine, request);
         self.shared.coverage.count(if is_accepted { Fault::CommandAccepted } else { Fault::CommandRefused });
