@@ -94,12 +94,19 @@ impl Planner<'_> {
     }
 
     /// Returns whether the replica on `to` can take over as leader: its node has been up long enough, and it is a working,
-    /// caught-up voter.
+    /// caught-up voter that reaches a majority.
     fn may_lead(&self, shard: ShardId, leader: NodeId, to: NodeId) -> bool {
         let replica = |node| self.replica(shard, node);
         let (Some(leader), Some(replica)) = (replica(leader), replica(to)) else { return false };
         let close = replica.applied_index + caps::CAUGHT_UP_LAG_ENTRIES >= leader.applied_index;
-        self.is_settled(to) && replica.voter && replica.problem.is_empty() && close && !leader.lagging.contains(&to.0)
+        let works = replica.voter && replica.problem.is_empty() && close && !leader.lagging.contains(&to.0);
+        self.is_settled(to) && works && leader.voters.iter().all(|set| self.reaches_majority(to, &set.nodes))
+    }
+
+    fn reaches_majority(&self, from: NodeId, voters: &[u64]) -> bool {
+        let broken = self.nodes.get(&from).map_or(&[][..], |node| &node.broken_links);
+        let reached = voters.iter().filter(|voter| !self.is_down(NodeId(**voter)) && !broken.contains(voter));
+        reached.count() * 2 > voters.len()
     }
 
     /// Returns whether the node has been up long enough to receive leaderships.

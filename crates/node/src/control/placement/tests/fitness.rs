@@ -67,3 +67,21 @@ fn broken_link_keeps_a_replica_away_only_from_a_node_that_stays() {
         assert_eq!(next(&cluster.state, &status).iter().any(is_move), moves, "n4 is cut off from n{cut_from}");
     }
 }
+
+#[test]
+fn leaving_node_keeps_its_leadership_if_no_successor_reaches_a_majority() {
+    let mut cluster = model(3, 3);
+    cluster.settle();
+    cluster.state.apply(ControlCommand::RemoveNode { node: NodeId(1), heir: None, undo: false });
+    cluster.leaders.values_mut().for_each(|leader| *leader = NodeId(1));
+    cluster.down.insert(NodeId(2));
+    let hands_over = |broken_links: &[u64]| {
+        let mut status = cluster.status();
+        for replica in &mut status.nodes[0].replicas {
+            replica.voters = vec![v1::VoterSet { nodes: vec![1, 2, 3] }];
+        }
+        status.nodes[2].broken_links = broken_links.to_vec();
+        next(&cluster.state, &status).iter().any(|step| matches!(step, Step::HandOver { .. }))
+    };
+    assert_eq!([hands_over(&[]), hands_over(&[1])], [true, false]);
+}
