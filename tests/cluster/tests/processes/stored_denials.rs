@@ -78,7 +78,7 @@ async fn assert_remedies_serve(client: &Client, admin: &Admin) {
                 _ = admin.override_set(NewOverride::new(policy, &key).limit(2)).await.expect("the call succeeds")
             }
             Remedy::Unblock => _ = admin.unblock(policy, &key).await.expect("the call succeeds"),
-            Remedy::Reset => _ = client.reset(policy, &key).await.expect("the call succeeds"),
+            Remedy::Reset => client.reset(policy, &key).await.expect("the call succeeds"),
         }
         assert_eq!([status().await, status().await], [StatusCode::OK; 2], "{key}");
         let totals = admin.usage_get("calls", &calls_key).await.expect("the call succeeds");
