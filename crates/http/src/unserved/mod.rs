@@ -2,7 +2,7 @@
 //! reason. A reason that lasts is a finding of `quorate cluster health`, and raises an alert.
 //!
 //! A *run* of a reason is a sequence of seconds in which it occurred, none of them further apart than
-//! [`caps::UNSERVED_MAX_GAP`]. A run lasts once it spans [`caps::UNSERVED_MIN_DURATION`], which a failover does not. It has
+//! `caps::UNSERVED_MAX_GAP`. A run lasts once it spans `caps::UNSERVED_MIN_DURATION`, which a failover does not. It has
 //! ended once the reason has been absent for twice its usual interval.
 
 mod reason;
@@ -42,7 +42,7 @@ pub struct Unserved {
 #[derive(Debug)]
 struct State {
     totals: [u64; REASONS],
-    /// The seconds within [`caps::UNSERVED_WINDOW`] in which somebody was at fault, oldest first.
+    /// The seconds within `caps::UNSERVED_WINDOW` in which somebody was at fault, oldest first.
     seconds: VecDeque<Second>,
     examples: [String; REASONS],
 }
@@ -61,9 +61,9 @@ pub struct Lasting {
     pub reason: Reason,
     /// The attempts within `duration`.
     pub count: u64,
-    /// The length of the run, up to [`caps::UNSERVED_WINDOW`].
+    /// The length of the run, up to `caps::UNSERVED_WINDOW`.
     pub duration: Duration,
-    /// Whether the port has served no call at all for [`caps::UNSERVED_MIN_DURATION`].
+    /// Whether the port has served no call at all for `caps::UNSERVED_MIN_DURATION`.
     pub is_total: bool,
     /// The first clause of a recent error. A caller may have chosen parts of it.
     pub example: String,
