@@ -220,7 +220,7 @@ impl Gate {
         if let Some(principal) = &principal
             && let Err(refusal) = principal.permit_call(call.uri.path())
         {
-            if is_discovery(call) {
+            if is_optional(call) {
                 return Err((Reason::Redirect, refusal));
             }
             self.context.note_forbidden(principal, Cause::Role, address(&call.extensions));
@@ -301,10 +301,15 @@ impl Gate {
     }
 }
 
-/// Returns whether a client only asks for the nodes' addresses, as a gateway does with any caller's token. Its calls go on
-/// without them. A client that needs the topology sets no timeout.
-fn is_discovery(call: &Parts) -> bool {
-    call.uri.path() == "/quorate.v1.Topology/Watch" && call.headers.contains_key("grpc-timeout")
+/// Returns whether a service goes on without the answer to `call`.
+fn is_optional(call: &Parts) -> bool {
+    match call.uri.path() {
+        // A gateway asks for the nodes' addresses with any caller's token. A client that needs them sets no timeout.
+        "/quorate.v1.Topology/Watch" => call.headers.contains_key("grpc-timeout"),
+        // The CLI looks for other spellings of a key with any token.
+        "/quorate.v1.Keys/Top" => true,
+        _ => false,
+    }
 }
 
 fn certificate_key(extensions: &Extensions) -> Option<KeyFingerprint> {
