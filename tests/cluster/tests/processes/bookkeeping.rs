@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::{StreamExt as _, TryFutureExt as _, stream};
 use quorate_client::admin::{Admin, CreditChange, Expiry};
@@ -90,11 +90,12 @@ fn sums<const N: usize>(cluster: &Cluster, line: &str, columns: [&str; N]) -> BT
 /// Sets all clocks `offset` seconds ahead, and makes the shards follow.
 async fn advance(cluster: &mut Cluster, admin: &Admin, offset: i64) {
     let time = async || admin.status().await.ok()?.shards.iter().flat_map(|it| &it.replicas).map(|it| it.stamp.0).min();
-    let before = until("the shards have a time", time).await;
+    // A child's replica has no time until it has started, so the shards' earlier time is no measure.
+    let now = SystemTime::UNIX_EPOCH.elapsed().expect("the clock is after 1970").as_secs() as i64;
     (0..3).for_each(|node| cluster.inject(node, Fault::Clock(offset)));
     until("the shards have followed", || async {
         admin.advance_time().await.ok()?;
-        (time().await? > before + 7_200_000_000).then_some(())
+        (time().await? >= (now + offset - 1) * 1_000_000).then_some(())
     })
     .await;
 }
