@@ -166,6 +166,19 @@ async fn optional_authentication_counts_insecure_callers_and_binds_the_others() 
     drop(stream);
 }
 
+#[tokio::test(start_paused = true)]
+async fn refusal_of_a_call_that_its_caller_can_do_without_is_not_counted() {
+    let node = node(AuthMode::Required, Some(sample_state()));
+    let call = |path| request(path, Caller::for_test(true, Some(Identity::new("b", Role::Billing))), None);
+    let mut lookup = call("/quorate.v1.Topology/Watch");
+    lookup.headers_mut().insert("grpc-timeout", "1S".parse().unwrap());
+    for optional in [lookup, call("/quorate.v1.Keys/Top")] {
+        assert_eq!((node.code(optional).await, node.gate.counts().forbidden), (Code::PermissionDenied, 0));
+    }
+    let needed = call("/quorate.v1.Topology/Watch");
+    assert_eq!((node.code(needed).await, node.gate.counts().forbidden), (Code::PermissionDenied, 1));
+}
+
 #[tokio::test]
 async fn reserved_capacity_needs_a_privileged_role_and_not_a_claim() {
     let node = node(AuthMode::Required, Some(sample_state()));
