@@ -101,6 +101,8 @@ pub(crate) fn raised_capacity_warning(before: u64, new: &PolicyDef) -> Option<St
 
 /// The most escrows that forfeits take from an unused key.
 const FORFEITED_ESCROWS: u64 = 3;
+/// The requests that a browser sends at once. A smaller escrow leaves a part of each such burst waiting for a commit.
+const BURST_REQUESTS: u64 = 6;
 /// The time to recover a whole limit from which an escrow gets a warning.
 const SLOW_RECOVERY: Micros = Micros(86_400 * 1_000_000);
 
@@ -140,6 +142,18 @@ pub(crate) fn option_warnings(policy: &PolicyDef) -> Vec<String> {
             count(escrow),
             count(limit),
             count(escrow.saturating_mul(FORFEITED_ESCROWS).min(limit))
+        ));
+    } else if (1..BURST_REQUESTS).contains(&escrow) && !policy.caller_limit {
+        let advice = if limit > BURST_REQUESTS * FORFEITED_ESCROWS {
+            format!("raise it to {BURST_REQUESTS} or more, or remove it")
+        } else {
+            format!("remove it, as a larger one would let crashes take much of the {field}")
+        };
+        warnings.push(format!(
+            "the escrow of policy {} ({escrow} of {}) is too small to help: a browser sends {BURST_REQUESTS} requests at \
+             once, and those beyond the escrow wait for the disks, with the checks that are sent beside them; {advice}",
+            policy.name,
+            count(limit)
         ));
     }
     let lease = policy.lease_units();

@@ -64,6 +64,25 @@ fn warns_of_an_escrow_that_empties_keys_and_of_a_lease_that_is_never_taken() {
 }
 
 #[test]
+fn warns_of_an_escrow_below_a_browsers_burst() {
+    let warnings = |capacity: u64, escrow: &str| {
+        let text = format!(
+            "[[policy]]\nname = 'p'\nalgorithm = 'token_bucket'\ncapacity = {capacity}\nrefill = '1/s'\nescrow = {escrow}"
+        );
+        option_warnings(&policy_file::parse_file(&text, "file").unwrap().defs)
+    };
+    let one_unit = "the escrow of policy p (1 of 20) is too small to help: a browser sends 6 requests at once, and those \
+                    beyond the escrow wait for the disks, with the checks that are sent beside them; raise it to 6 or \
+                    more, or remove it";
+    assert_eq!(warnings(20, "'5%'"), [one_unit]);
+    assert!(matches!(&warnings(10, "5")[..], [only] if only.ends_with("let crashes take much of the capacity")));
+    for escrow in ["'30%'", "6", "0"] {
+        assert_eq!(warnings(20, escrow), [""; 0], "{escrow}");
+    }
+    assert_eq!(option_warnings(&window_of_100("caller_limit = true\nescrow = '2%'")), [""; 0]);
+}
+
+#[test]
 fn warns_of_an_escrow_on_a_limit_that_takes_a_day_or_more_to_recover() {
     let warnings = |algorithm: &str, rest: &str| {
         let text = format!("[[policy]]\nname = 'p'\nalgorithm = '{algorithm}'\n{}", rest.replace(", ", "\n"));
@@ -86,8 +105,8 @@ fn warns_of_an_escrow_on_a_limit_that_takes_a_day_or_more_to_recover() {
     for (algorithm, rest) in [
         ("fixed_window", "limit = 100, calendar = 'year'"),
         ("fixed_window", "limit = 100, window = '30d', escrow = 0"),
-        ("fixed_window", "limit = 100, window = '23h', escrow = 1"),
-        ("token_bucket", "capacity = 23, refill = '24/d', escrow = 1"),
+        ("fixed_window", "limit = 100, window = '23h', escrow = 6"),
+        ("token_bucket", "capacity = 23, refill = '24/d', escrow = 6"),
     ] {
         assert_eq!(warnings(algorithm, rest), [""; 0], "{rest}");
     }
