@@ -46,7 +46,7 @@ use crate::queue::outcome::Failure;
 use crate::types::charge::Charge;
 use crate::types::charge::ShardCharge;
 use crate::types::check_spec::{CheckSpec, Limit};
-use crate::types::decision::{DecidedBy, Decision, LimitDecision};
+use crate::types::decision::{DecidedBy, Decision};
 
 /// Like [`run`], as a boxed future.
 pub(super) fn run_boxed<'a>(
@@ -420,10 +420,13 @@ pub(super) fn merge(spec: &CheckSpec<'_>, mut parts: Vec<Decision>) -> Decision 
         receipt: deciding.map(|part| part.receipt).unwrap_or_default(),
         ..Decision::default()
     };
-    let mut limits: Vec<LimitDecision> = parts.into_iter().flat_map(|part| part.limits).collect();
+    whole.limits.reserve_exact(spec.limits.len());
     for wanted in &spec.limits {
-        if let Some(at) = limits.iter().position(|decided| decided.is_for(wanted)) {
-            whole.limits.push(limits.swap_remove(at));
+        for part in &mut parts {
+            if let Some(at) = part.limits.iter().position(|decided| decided.is_for(wanted)) {
+                whole.limits.push(part.limits.swap_remove(at));
+                break;
+            }
         }
     }
     whole.summarize_limits();
@@ -465,7 +468,7 @@ impl Decision {
 impl Dispatcher {
     /// Splits `spec` into one spec per shard, ordered by each shard's first limit.
     fn by_shard<'a>(&self, spec: &mut CheckSpec<'a>) -> Result<Vec<(ShardId, CheckSpec<'a>)>, Failure> {
-        let mut groups: Vec<(ShardId, CheckSpec<'a>)> = Vec::new();
+        let mut groups: Vec<(ShardId, CheckSpec<'a>)> = Vec::with_capacity(spec.limits.len());
         for (shard, limit) in self.shards_of(spec)?.into_iter().zip(&spec.limits) {
             match groups.iter_mut().find(|(other, _)| *other == shard) {
                 Some((_, group)) => group.limits.push(limit.clone()),

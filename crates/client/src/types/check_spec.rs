@@ -217,6 +217,10 @@ impl<'a> CheckSpec<'a> {
 
     /// Merges limits with the same policy and key into one, with the sum of their costs and the larger floor.
     fn join(&mut self) -> Result<(), Error> {
+        let repeats = |at: usize| self.limits[..at].iter().any(|one| one.name() == self.limits[at].name());
+        if !(1..self.limits.len()).any(repeats) {
+            return Ok(());
+        }
         let mut joined: SmallVec<[Limit<'_>; 1]> = SmallVec::with_capacity(self.limits.len());
         for limit in self.limits.drain(..) {
             match joined.iter_mut().find(|one| one.policy == limit.policy && one.key == limit.key) {
