@@ -5,7 +5,7 @@
 const { Ending, nodeResponse, parseRefundOn } = require("./ending.js");
 const { QuorateError } = require("./error.js");
 const { stackedHeaders } = require("./headers.js");
-const { addressKey, bounded, sentRequestId } = require("./keys.js");
+const { addressKey, bounded, ifShort, sentRequestId } = require("./keys.js");
 const { LateKeys } = require("./late-keys.js");
 const { FROM_MIDDLEWARE, REFUNDED_LATER, flag, only } = require("./options.js");
 const { sleep } = require("./time.js");
@@ -177,7 +177,7 @@ function admitter(factory, settings, otherOptions = []) {
       }
       if (key) lateKeys.recordKey(rule);
       const units = typeof cost === "function" ? await cost(request) : cost;
-      limits.push({ policy: name, key: typeof caller === "string" ? await bounded(caller) : caller, cost: units });
+      limits.push({ policy: name, key: typeof caller === "string" ? (ifShort(caller) ?? (await bounded(caller))) : caller, cost: units });
     }
     if (leftOut) lateKeys.watch(request, response, leftOut, true);
     return limits;

@@ -10,7 +10,7 @@ const EXPRESS = {
   raw: (response) => response,
   route: (request) => request.route?.path,
   setHeaders(response, headers) {
-    for (const [name, value] of Object.entries(headers)) response.setHeader(name, value);
+    for (const name of Object.keys(headers)) response.setHeader(name, headers[name]);
   },
   refuse(response, { status, body }) {
     response.statusCode = status;

@@ -3,7 +3,7 @@
 /** @import * as Api from "../types.d.ts" */
 
 /** Each of these has three headers that describe one limit. */
-const PREFIXES = ["x-ratelimit", "ratelimit"];
+const TRIPLES = ["x-ratelimit", "ratelimit"].map((prefix) => ["remaining", "limit", "reset"].map((part) => `${prefix}-${part}`));
 const LISTS = ["ratelimit", "ratelimit-policy"];
 /** A comma inside a quoted string does not end an item. */
 const ITEM = /(?:"(?:[^"\\]|\\.)*"|[^,"])+/g;
@@ -45,10 +45,10 @@ function joined(earlier, own, reportedQuota) {
 function stackedHeaders(decision, response) {
   const headers = { ...decision.headers };
   if (!response) return headers;
-  for (const prefix of PREFIXES) {
-    const remaining = `${prefix}-remaining`;
-    if (decision.allowed && Number(response.getHeader(remaining) ?? Infinity) <= Number(headers[remaining])) {
-      for (const part of ["limit", "remaining", "reset"]) delete headers[`${prefix}-${part}`];
+  for (const names of TRIPLES) {
+    const own = headers[names[0]];
+    if (decision.allowed && own !== undefined && Number(response.getHeader(names[0]) ?? Infinity) <= Number(own)) {
+      for (const name of names) delete headers[name];
     }
   }
   for (const name of LISTS) {

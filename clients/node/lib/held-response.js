@@ -16,6 +16,7 @@ const KEPT_HEADERS = /^(access-control-|vary$|connection$)/;
  * `drain` itself. Compression moves the listeners to a stream of its own, where no event of the response would reach them.
  */
 const MAX_HELD_BYTES = 256 * 1024;
+const COPIES_LAYOUTS = /^2[0-2]\./.test(globalThis.process?.versions?.node ?? "");
 
 /** The responses whose lower layers are sending, and may call the response's own methods for that. */
 const sending = new WeakSet();
@@ -59,6 +60,19 @@ function validate(name, [chunk], status) {
   if (hasChunk && typeof chunk !== "string" && !ArrayBuffer.isView(chunk)) throw new TypeError("a response's chunk must be a string or bytes");
 }
 
+/**
+ * Express replaces the prototype of each response, and the V8 of Node 20 and 22 then copies the object's whole layout for every new
+ * member. Deleting a member makes V8 keep a hash table instead. Other responses, and all of Node 24, are faster as they are.
+ * @param {any} response
+ * @returns {void}
+ */
+function prepareForMembers(response) {
+  if (!COPIES_LAYOUTS || Object.hasOwn(Object.getPrototypeOf(response), "constructor") || !Object.hasOwn(response, "sendDate")) return;
+  const { sendDate } = response;
+  delete response.sendDate;
+  response.sendDate = sendDate;
+}
+
 /** @typedef {(status: number) => (() => void) | undefined} OnStart */
 
 class HeldResponse {
@@ -84,6 +98,7 @@ class HeldResponse {
    */
   constructor(response, onStart) {
     this.#response = response;
+    prepareForMembers(response);
     for (const name of SENDING_METHODS) {
       const method = (this.#methods[name] = response[name]);
       response[name] = (/** @type {any[]} */ ...args) => {

@@ -40,6 +40,7 @@ const CONCLUSIVE = ["idempotency_key_reused", "full", "cost_above_max", "unknown
 
 class Identity {
   #shared;
+  #text;
   #isKey;
   #isOptional;
   #ttlMs;
@@ -85,7 +86,7 @@ class Identity {
       throw new TypeError("an idempotency key must consist of printable ASCII characters");
     }
     this.#shared = shared;
-    this.text = requestId ?? key ?? crypto.randomUUID();
+    this.#text = requestId ?? key;
     this.isGenerated = requestId === undefined && key === undefined;
     this.number = supersedes && requestId !== undefined ? new AttemptNumber(supersedes) : undefined;
     this.#isKey = this.isGenerated ? performance.now() < shared.usesKeysUntil : key !== undefined;
@@ -97,6 +98,11 @@ class Identity {
     this.#hasUnseenAttempt = retry;
     /** An attempt that arrives after the stored answer has expired would be charged again. */
     this.longestTimeoutMs = (this.#ttlMs ?? DEFAULT_TTL_MS) / 2;
+  }
+
+  /** The ID or the key. A generated one is made when it is first sent, which most of middleware's never are. */
+  get text() {
+    return (this.#text ??= crypto.randomUUID());
   }
 
   /** Whether the attempts carry no identity, and so are not safe to repeat. A key would store every denial of a flood. */
@@ -122,7 +128,7 @@ class Identity {
    * @returns {boolean}
    */
   static isIn({ requestId, requestTtlMs, retry, idempotencyKey }) {
-    return Boolean(retry) || [requestId, requestTtlMs, idempotencyKey ?? undefined].some((one) => one !== undefined);
+    return Boolean(retry) || requestId !== undefined || requestTtlMs !== undefined || (idempotencyKey ?? undefined) !== undefined;
   }
 
   /**

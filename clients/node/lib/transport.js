@@ -14,6 +14,7 @@ const { QuorateError, fromGateway } = require("./error.js");
 const { noAnswer } = require("./http/answers.js");
 const { postWithFetch } = require("./http/fetch.js");
 const { Gateway } = require("./http/gateway.js");
+const { headerMerger } = require("./http/merged-headers.js");
 const { canBypassFetch } = require("./http/runtime.js");
 const { InFlight } = require("./in-flight.js");
 const { flag } = require("./options.js");
@@ -86,6 +87,7 @@ class Transport {
   #token;
   /** @type {{ token?: string, headers: Record<string, string> } | undefined} */
   #latestHeaders;
+  #mergeHeaders = headerMerger();
   /** The index of the gateway in use. */
   #current = 0;
   #inFlight;
@@ -237,7 +239,7 @@ class Transport {
       unsentStop?.throwIfAborted();
       const own = identity?.attempt(mayHaveCharged || outage !== undefined);
       const body = JSON.stringify(own?.members ? Object.assign({}, call.body, own.members) : call.body);
-      const headers = call.headers || own?.headers ? Object.assign({}, common, call.headers, own?.headers) : common;
+      const headers = this.#mergeHeaders(common, call.headers, own?.headers);
       const index = this.#current;
       const request = { call, url: this.#urls[index] + call.route, headers, body, timeoutMs, stop, unsentStop };
       const result = await (call.late ? this.#postAndLinger(index, request, call.late) : this.#post(index, request));

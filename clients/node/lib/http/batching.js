@@ -3,7 +3,7 @@
 // A gateway's offer does not show that a proxy in front of it forwards batches, and a charge in a failed batch cannot be
 // repeated. So batches start only after a probe has come through, and again after a batch that got no answer.
 "use strict";
-/** @import { Endpoint } from "./request.js" */
+/** @import { Endpoint } from "./endpoint.js" */
 
 const { Stop } = require("../stop.js");
 const { sleep } = require("../time.js");

@@ -4,17 +4,21 @@
 // the gateway drops or refunds the unfinished ones, as it does for a single request.
 "use strict";
 /** @import { Attempt, Outcome } from "./answers.js" */
-/** @import { Receiver } from "./request.js" */
+/** @import { Receiver } from "./endpoint.js" */
 /** @import { Context } from "./runtime.js" */
 
 const { QuorateError } = require("../error.js");
 const { PROXY_OUTAGES, networkError, noAnswer, parse, read } = require("./answers.js");
 const { Batching } = require("./batching.js");
-const { Endpoint } = require("./request.js");
+const { Endpoint } = require("./endpoint.js");
+const { headerMerger } = require("./merged-headers.js");
 const { builtin, captureContext, nextTurn } = require("./runtime.js");
 
 const ROUTES = new Set("check peek refund reserve settle adjust block reset permits/take permits/renew permits/release".split(" "));
 const MAX_BATCH_BYTES = 65_536;
+/** In a long turn, this many calls leave before its end. The gateway then decides them while the application takes more requests. */
+const EARLY_BATCH_CALLS = 12;
+const EARLY_BATCH_AFTER_MS = 0.5;
 const BATCH_OVERHEAD_BYTES = '{"calls":[]}'.length;
 const CALL_OVERHEAD_BYTES = '{"":},'.length;
 /** A proxy may send these after it has forwarded the request, so they do not show that nothing ran. */
@@ -26,7 +30,7 @@ const BATCH_HEADERS = { ...ASKING_HEADERS, accept: "application/x-ndjson" };
 
 const byteLength = builtin("node:buffer")?.Buffer.byteLength;
 
-/** @typedef {{ attempt: Attempt, context: Context, resolve: (outcome: Outcome) => void }} Pending */
+/** @typedef {{ attempt: Attempt, context: Context, resolve: (outcome: Outcome) => void, isEarly: boolean }} Pending */
 /** @typedef {{ calls: Pending[], bytes: number }} Batch */
 
 /**
@@ -69,8 +73,10 @@ class Gateway {
   #endpoint;
   #mayBatch;
   #batching;
+  #mergeHeaders = headerMerger();
   /** @type {Pending[]} */
   #pending = [];
+  #firstPendingAt = 0;
 
   /**
    * @param {string} base
@@ -90,7 +96,14 @@ class Gateway {
   post(attempt) {
     return new Promise((resolve) => {
       // A server gets each request in a callback of its own, so a microtask would find only one call.
-      if (this.#pending.push({ attempt, context: captureContext(), resolve }) === 1) void nextTurn().then(() => this.#flush());
+      const count = this.#pending.push({ attempt, context: captureContext(), resolve, isEarly: false });
+      if (count === 1) {
+        this.#firstPendingAt = performance.now();
+        void nextTurn().then(() => this.#flush());
+      } else if (count >= EARLY_BATCH_CALLS && performance.now() - this.#firstPendingAt > EARLY_BATCH_AFTER_MS) {
+        for (const pending of this.#pending) pending.isEarly = true;
+        this.#flush();
+      }
     });
   }
 
@@ -132,6 +145,7 @@ class Gateway {
     /** @type {Receiver} */
     const receiver = {
       unsentStop,
+      isEarly: pending.isEarly,
       start: (status, received) => {
         head = { status, headers: received };
         this.#batching.recordOffer(received);
@@ -144,14 +158,14 @@ class Gateway {
       end: () => pending.resolve(read(url, head.status, head.headers, parse(text))),
       fail: (cause, isSent) => fail(pending, cause, isSent),
     };
-    const allHeaders = Object.assign({}, headers, this.#mayBatch ? ASKING_HEADERS : PLAIN_HEADERS);
+    const allHeaders = this.#mergeHeaders(headers, this.#mayBatch ? ASKING_HEADERS : PLAIN_HEADERS);
     pending.context.runInAsyncScope(() => this.#endpoint.post(call.route, allHeaders, body, stop, receiver));
   }
 
   /** @param {Pending[]} calls */
   async #sendBatch(calls) {
     const { headers, stop, timeoutMs } = calls[0].attempt;
-    const allHeaders = Object.assign({}, headers, BATCH_HEADERS);
+    const allHeaders = this.#mergeHeaders(headers, BATCH_HEADERS);
     if (!this.#batching.isOn) await this.#batching.probe(allHeaders, timeoutMs);
     if (!this.#batching.isOn) {
       for (const pending of calls) this.#sendOne(pending);
@@ -179,6 +193,7 @@ class Gateway {
       else this.#batching.recordFailure(isRefused);
     };
     return {
+      isEarly: calls[0].isEarly,
       start: (received, headers) => {
         status = received;
         this.#batching.recordOffer(headers);

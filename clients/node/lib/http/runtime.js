@@ -7,6 +7,7 @@ const isNode = Boolean(globals.process?.versions?.undici) && !globals.Deno && !g
 /** The places of undici's global dispatcher, before and since its version 8. */
 const DISPATCHER_1 = Symbol.for("undici.globalDispatcher.1");
 const DISPATCHER_2 = Symbol.for("undici.globalDispatcher.2");
+const CLIENT_EVENTS = ["request.created", "request.start", "request.error", "response.finish"];
 
 /**
  * Returns a module of Node, if there is one. A bundler for another runtime would fail on a `require`.
@@ -18,6 +19,7 @@ function builtin(name) {
 }
 
 const http = builtin("node:http");
+const https = globals.process?.versions?.openssl ? builtin("node:https") : undefined;
 const scheduler = builtin("node:timers/promises")?.scheduler;
 const AsyncResource = builtin("node:async_hooks")?.AsyncResource;
 
@@ -81,6 +83,7 @@ function isDefault(dispatcher) {
 const isOwnFetch = cached((value) => source(value).includes("internal/deps/undici"));
 // A patch could send requests to a proxy or a mock that `fetch` bypasses. Tracers, which only watch, set `__wrapped`.
 const isOwnRequest = cached((value) => source(value).includes("new ClientRequest(url, options, cb)") || value?.__wrapped === true);
+const isOwnTlsRequest = cached((value) => !value || (source(value).includes("ClientRequest") && !value.__wrapped));
 const isDefault1 = cached((value) => isDefault(value) || (value.constructor?.name === "Dispatcher1Wrapper" && DISPATCHER_2 in globals));
 const isDefault2 = cached(isDefault);
 
@@ -92,4 +95,14 @@ function canBypassFetch() {
   return isOwnRequest(http?.request) && isOwnFetch(globals.fetch) && isDefault1(globals[DISPATCHER_1]) && isDefault2(globals[DISPATCHER_2]);
 }
 
-module.exports = { builtin, canBypassFetch, captureContext, nextTurn };
+const channels = CLIENT_EVENTS.map((name) => builtin("node:diagnostics_channel")?.channel(`http.client.${name}`));
+
+/**
+ * Returns whether a tracer watches the requests of `node:http` or `node:https`.
+ * @returns {boolean}
+ */
+function isTraced() {
+  return http?.request.__wrapped === true || !isOwnTlsRequest(https?.request) || channels.some((channel) => channel?.hasSubscribers);
+}
+
+module.exports = { builtin, canBypassFetch, captureContext, isTraced, nextTurn };
