@@ -41,6 +41,8 @@ DECISION = "quorate.decision"
 _GRANTED = "quorate.granted"
 # The code with which a WebSocket is closed if its handshake cannot get a response.
 TRY_AGAIN_LATER = 1013
+# The usual results of an application's functions. It takes longer to ask whether they are awaitable.
+_PLAIN_TYPES = frozenset([bool, int, str, list, Limit, type(None)])
 _FRAMEWORKS = ("django", "fastapi", "flask", "rest_framework", "starlette")
 
 
@@ -91,7 +93,15 @@ CUSTOMER_LEFT = Rejected(
 
 def combined(headers: Headers) -> dict[str, str]:
     """Joins repeated headers, for frameworks that keep one value for each name."""
-    return {name: ", ".join(value for other, value in headers if other == name) for name, _ in headers}
+    joined: dict[str, str] = {}
+    for name, value in headers:
+        joined[name] = f"{joined[name]}, {value}" if name in joined else value
+    return joined
+
+
+def encoded(headers: Iterable[tuple[str, str]]) -> list[tuple[bytes, bytes]]:
+    """Returns headers as ASGI has them."""
+    return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers]
 
 
 def can_respond(scope: Mapping[str, Any]) -> bool:
@@ -99,8 +109,9 @@ def can_respond(scope: Mapping[str, Any]) -> bool:
     return scope["type"] == "http" or "websocket.http.response" in (scope.get("extensions") or {})
 
 
-def _bounded(key: Key) -> Key:
-    return bounded(key) if isinstance(key, str) else key
+def _bounded(limit: Limit) -> Limit:
+    key = bounded(limit.key) if isinstance(limit.key, str) else limit.key
+    return limit if key is limit.key else limit._replace(key=key)
 
 
 def _is_duration(value: object) -> bool:
@@ -119,7 +130,9 @@ def own_name(handler: object) -> str | None:
 
 def _call(function: Callback[Request, T], request: Request) -> Steps[T]:
     result = function(request)
-    return cast("T", (yield result) if inspect.isawaitable(result) else result)
+    if type(result) not in _PLAIN_TYPES and inspect.isawaitable(result):
+        result = yield result
+    return cast("T", result)
 
 
 def _call_each(rules: Sequence[Callback[Request, Limit | None]], request: Request) -> Steps[list[Limit]]:
@@ -213,11 +226,16 @@ class Guard(Generic[Request]):
 
     def _all_limits(self, function: Callback[Request, Limits], request: Request) -> Steps[list[Limit]]:
         result = yield from _call(function, request)
-        limits = list(result) if isinstance(result, Iterable) and not isinstance(result, Limit) else [result]
-        if result is None or not all(isinstance(one, Limit | None) for one in limits):
-            kinds = ", ".join(type(one).__name__ for one in limits[:3])
-            raise InvalidError(f"the function `limits` must return a list of Limits, but has returned {kinds}")
-        return [one for one in limits if isinstance(one, Limit)]
+        is_iterable = isinstance(result, list) or (isinstance(result, Iterable) and not isinstance(result, Limit))
+        items: list[object] = list(result) if is_iterable else [result]
+        limits = []
+        for one in items:
+            if isinstance(one, Limit):
+                limits.append(one)
+            elif one is not None or result is None:
+                kinds = ", ".join(type(one).__name__ for one in items[:3])
+                raise InvalidError(f"the function `limits` must return a list of Limits, but has returned {kinds}")
+        return limits
 
     def _granted(self, context: Context) -> list[Limit]:
         return cast("list[Limit]", context.setdefault(_GRANTED, {}).setdefault(self._identity, []))
@@ -235,8 +253,7 @@ class Guard(Generic[Request]):
             granted = self._granted(context)
             if self._late_keys.takes_sample():
                 self._late_keys.watch(context, chain(limits, granted), partial(self._all_limits, self._all, request))
-            limits = [one._replace(key=_bounded(one.key)) for one in limits]
-            return [one for one in limits if one not in granted] if limits else None
+            return [one for one in map(_bounded, limits) if one not in granted] if limits else None
         policy = (yield from _call(self._policy, request)) if callable(self._policy) else self._policy
         if policy is None:
             return None
@@ -247,7 +264,7 @@ class Guard(Generic[Request]):
         if key is None or key == "":
             return self._missing_key(policy, NO_ADDRESS if uses_address else "the function `key` returned none")
         cost = (yield from _call(self._cost, request)) if callable(self._cost) else self._cost
-        first = Limit(policy, _bounded(key), cost)
+        first = _bounded(Limit(policy, key, cost))
         limits = [first]
         unused = []
         for rule in self._also:
@@ -257,7 +274,7 @@ class Guard(Generic[Request]):
             elif one is not None:
                 if one.key in (None, ""):
                     return self._missing_key(one.policy, "its Limit in `also` has none")
-                limits.append(one._replace(key=_bounded(one.key)))
+                limits.append(_bounded(one))
             elif callable(rule):
                 unused.append(rule)
         if unused and self._late_keys.takes_sample():
@@ -289,7 +306,7 @@ class Guard(Generic[Request]):
             return None
         try:
             request_id = (yield from self._id(self._request_id, request)) if self._request_id else None
-            specs = [spec_of(one) for one in limits]
+            specs = list(map(spec_of, limits))
             decision, permit = yield self._client._connection.admit(specs, request_id, self._timeout)
         except Error as error:
             if error._failure is None:
@@ -315,7 +332,7 @@ class Guard(Generic[Request]):
                 return (yield from _abandon(bill, permit, context))
             (context.setdefault(BILLS, []) if exchange is None else exchange.bills).append(bill)
         if MARK in context:
-            context[MARK].granted += tuple(one.policy for one in limits)
+            context[MARK].granted += tuple([one.policy for one in limits])
         if self._all is not None:
             self._granted(context).extend(limits)
         return Admitted(decision, permit, self._responder, bill)

@@ -17,6 +17,9 @@ def _hashed(encoded: bytes) -> str:
 
 def bounded(key: str) -> str:
     """Returns `key`, or its hash if the cluster would refuse its length."""
+    # A character takes at most four bytes.
+    if len(key) <= _KEY_BYTES // 4:
+        return key
     encoded = key.encode(errors="replace")
     return key if len(encoded) <= _KEY_BYTES else _hashed(encoded)
 

@@ -53,7 +53,7 @@ class Limit(_LimitTuple):
         leave: Floor | None = None,
         fixed: bool = False,
     ) -> "Self":
-        self = super().__new__(cls, policy, key, cost, limit, window)
+        self = tuple.__new__(cls, (policy, key, cost, limit, window))
         if leave is not None or fixed:
             vars(self).update(leave=leave, fixed=fixed)
         return self
@@ -88,6 +88,8 @@ def listed(names: Iterable[str]) -> list[str]:
 def spec_of(one: Limit) -> LimitSpec:
     """Reads a `Limit`, or any sequence of its positional arguments."""
     one = one if isinstance(one, Limit) else Limit(*one)
+    if one.leave is None and not one.fixed:
+        return LimitSpec(*one)
     return LimitSpec(*one, leave=one.leave, fixed=bool(one.fixed))
 
 

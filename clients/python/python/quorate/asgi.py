@@ -19,6 +19,7 @@ from ._guard import (
     Limits,
     Rejected,
     can_respond,
+    encoded,
     unless_left,
 )
 from ._hooks import watch_starlette
@@ -42,23 +43,27 @@ def _decoded(message: Message) -> Headers:
     return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message.get("headers") or ()]
 
 
-def _encoded(headers: Headers) -> list[tuple[bytes, bytes]]:
-    return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers]
-
-
 async def _reject(scope: Scope, send: Send, rejected: Rejected) -> None:
     if not can_respond(scope):
         return await send({"type": "websocket.close", "code": TRY_AGAIN_LATER})
     prefix = "" if scope["type"] == "http" else "websocket."
-    headers = _encoded([*rejected.headers, ("content-length", str(len(rejected.body)))])
+    headers = encoded([*rejected.headers, ("content-length", str(len(rejected.body)))])
     await send({"type": f"{prefix}http.response.start", "status": rejected.status, "headers": headers})
     await send({"type": f"{prefix}http.response.body", "body": rejected.body})
+
+
+def _with_limits(start: Message, verdict: Admitted) -> list[tuple[bytes, bytes]]:
+    headers = list(start.get("headers") or ())
+    for name, _ in headers:
+        if b"ratelimit" in name.lower():
+            return encoded(verdict.all_headers(start["status"], _decoded({"headers": headers})))
+    return headers + encoded(verdict.responder.headers(verdict.decision, start["status"], []))
 
 
 def _adding_headers(send: Send, verdict: Admitted) -> Send:
     async def send_with_headers(message: Message) -> None:
         if message["type"] == "http.response.start":
-            message = {**message, "headers": _encoded(verdict.all_headers(message["status"], _decoded(message)))}
+            message = {**message, "headers": _with_limits(message, verdict)}
         await send(message)
 
     return send_with_headers
@@ -197,20 +202,22 @@ class RateLimitMiddleware:
             if isinstance(result, Rejected):
                 is_replaced = True
                 return await _reject(scope, send, result)
-            await send({**message, "headers": _encoded(result)} if "status" in message else message)
-
-        async def charge_if_silent() -> None:
-            if not has_responded:
-                result = await finish_steps(self._guard.check_response(scope, scope, 500, []))
-                # Authentication that raises must not tell a wrong token from a right one.
-                if isinstance(result, Rejected) and scope["type"] == "http":
-                    await _reject(scope, send, result)
+            await send({**message, "headers": encoded(result)} if "status" in message else message)
 
         try:
             await self._app(scope, receive, send_checked)
         except Exception:
-            await charge_if_silent()
+            if not has_responded:
+                await self._check_silence(scope, send)
             if dropped <= _MAX_DROPPED_MESSAGES:
                 raise
         else:
-            await charge_if_silent()
+            if not has_responded:
+                await self._check_silence(scope, send)
+
+    async def _check_silence(self, scope: Scope, send: Send) -> None:
+        """Checks a request that has ended without a response."""
+        result = await finish_steps(self._guard.check_response(scope, scope, 500, []))
+        # Authentication that raises must not tell a wrong token from a right one.
+        if isinstance(result, Rejected) and scope["type"] == "http":
+            await _reject(scope, send, result)
