@@ -13,7 +13,7 @@ DEGRADED = "quorate_client_degraded_total"
 
 def samples(metrics: str, name: str) -> dict[str, float]:
     """Returns the value of each series of a metric, by its labels."""
-    return {labels: float(value) for labels, value in re.findall(rf"(?m)^{name}{{(.*)}} (\S+)$", metrics)}
+    return {labels: float(value) for labels, value in re.findall(rf"(?m)^{name}(?:{{(.*)}})? (\S+)$", metrics)}
 
 
 def total(metrics: str, name: str, **labels: str) -> float:

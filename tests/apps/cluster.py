@@ -15,10 +15,11 @@ class Cluster:
         self.directory, self.stack = directory, stack
         self.addresses = [f"{HOST}:{free_port()}" for _ in range(3)]
         self.endpoints = ",".join(self.addresses)
-        self.nodes = [
-            self._spawn(f"node-{number}", "quorated", {"QUORATE_DATA_DIR": "data", "QUORATE_LISTEN": address})
-            for number, address in enumerate(self.addresses)
-        ]
+        self.node_metrics_ports = [free_port() for _ in self.addresses]
+        self.nodes: list[Process] = []
+        for number, (address, port) in enumerate(zip(self.addresses, self.node_metrics_ports)):
+            listeners = {"QUORATE_LISTEN": address, "QUORATE_METRICS_LISTEN": f"{HOST}:{port}"}
+            self.nodes.append(self._spawn(f"node-{number}", "quorated", {"QUORATE_DATA_DIR": "data", **listeners}))
         self.gateways: list[Process] = []
         self.http_ports: list[int] = []
         self.metrics_ports: list[int] = []
@@ -40,6 +41,9 @@ class Cluster:
     def apply(self, policies: str) -> None:
         done = self._cli("policy", "apply", "-f", "-", "--yes", stdin=policies)
         assert done.returncode == 0, done.stdout + done.stderr
+
+    def node_metrics(self, number: int) -> str:
+        return send(self.node_metrics_ports[number], "GET", "/metrics").body
 
     def shard_of(self, policy: str, key: str) -> int:
         return int(json.loads(self._cli("peek", policy, key, "-o", "json").stdout)["receipt"]["shard"])

@@ -24,10 +24,10 @@ Changes = Mapping[str, Mapping[str, object]]
 PROXIES = ROOT / "deploy/proxies"
 
 USER_LIMIT, ADDRESS_LIMIT, SEARCH_LIMIT = 10, 25, 5
-# Nothing refills during a test, so every count is exact.
+# Nothing refills during a test, so every count is exact. A forfeit would not refill either, so these have no escrow.
 EXACT: Changes = {
-    "per-user": {"capacity": USER_LIMIT, "refill": "1/h"},
-    "per-address": {"capacity": ADDRESS_LIMIT, "refill": "1/h"},
+    "per-user": {"capacity": USER_LIMIT, "refill": "1/h", "escrow": 0},
+    "per-address": {"capacity": ADDRESS_LIMIT, "refill": "1/h", "escrow": 0},
     "search": {"limit": SEARCH_LIMIT, "window": "1h"},
 }
 # A check outwaits a busy machine, and an election.

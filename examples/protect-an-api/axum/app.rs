@@ -16,8 +16,7 @@ struct User(u32);
 async fn authenticate(mut request: Request, next: Next) -> Result<Response, StatusCode> {
     if let Some(header) = request.headers().get(AUTHORIZATION) {
         let id = header.to_str().ok().and_then(|it| it.strip_prefix("Bearer token-")?.parse().ok());
-        let id = id.filter(|id| *id < 1000).ok_or(StatusCode::UNAUTHORIZED)?;
-        request.extensions_mut().insert(User(id));
+        request.extensions_mut().insert(User(id.ok_or(StatusCode::UNAUTHORIZED)?));
     }
     Ok(next.run(request).await)
 }

@@ -25,7 +25,15 @@ use crate::report::median;
 use crate::servers::Servers;
 use crate::{gateway, machine};
 
-const REDIS_CASES: [Case; 5] = [REDIS_DEDUPLICATED, REDIS_BENCHMARK, REDIS, REDIS_BENCHMARK_PIPELINED, REDIS_PIPELINED];
+const REDIS_CASES: [Case; 7] = [
+    REDIS_DEDUPLICATED,
+    REDIS_INCREX,
+    REDIS_INCREX_PIPELINED,
+    REDIS_BENCHMARK,
+    REDIS,
+    REDIS_BENCHMARK_PIPELINED,
+    REDIS_PIPELINED,
+];
 /// Pairs of cases that put the same load on Redis, from `redis-benchmark` and from this program.
 const GENERATORS: [[Case; 2]; 2] = [[REDIS_BENCHMARK, REDIS], [REDIS_BENCHMARK_PIPELINED, REDIS_PIPELINED]];
 const QUORATE_CASES: [Case; 8] =
@@ -76,7 +84,11 @@ struct Run {
 type Round = BTreeMap<Case, Run>;
 
 pub(crate) fn run(args: &Args) -> Result<(), String> {
-    let redis_cases = args.choose(&REDIS_CASES);
+    let mut redis_cases = args.choose(&REDIS_CASES);
+    if redis_cases.iter().copied().any(redis::uses_increx) && !crate::runtime()?.block_on(redis::has_increx())? {
+        eprintln!("INCREX is left out, because it needs Redis 8.8");
+        redis_cases.retain(|case| !redis::uses_increx(*case));
+    }
     let quorate_cases = args.choose(&QUORATE_CASES);
     if redis_cases.is_empty() && quorate_cases.is_empty() {
         return Err("no case matches --case".to_owned());
@@ -121,7 +133,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
 
 async fn run_redis(case: Case, keys: &KeySequence, duration: Duration) -> Result<Run, String> {
     let mut servers = Servers::under(&std::env::temp_dir())?;
-    let measured = if matches!(case, REDIS_BENCHMARK | REDIS_BENCHMARK_PIPELINED) {
+    let measured = if matches!(case, REDIS_BENCHMARK | REDIS_BENCHMARK_PIPELINED) || redis::uses_increx(case) {
         let port = redis::start(&mut servers, Durability::Memory).await?;
         let benchmark = |calls| redis::benchmark(port, servers.pids()[0], case, KEYS, calls);
         let rate = benchmark(WARM_UP_CALLS).await?.per_second;

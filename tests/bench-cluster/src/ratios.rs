@@ -83,6 +83,8 @@ pub(crate) const DURABLE_RATIOS: &[Ratio] = &[
     ratio("HTTP Idempotency-Key / redis deduplicated", RATE, HTTP_KEYED, REDIS_DEDUPLICATED),
     ratio("50 clients without escrow / redis lua", RATE, CHECK_50_CLIENTS, REDIS).at_least(0.5),
     ratio("50 clients with escrow / redis lua", RATE, ESCROW_LARGE, REDIS).at_least(1.1),
+    ratio("50 clients with escrow / redis INCREX", RATE, ESCROW_LARGE, REDIS_INCREX),
+    ratio("redis INCREX / redis lua", RATE, REDIS_INCREX, REDIS),
     ratio("2% escrow, limit of 100 / limit of a million", RATE, ESCROW_SMALL, ESCROW_LARGE).at_least(0.9),
 ];
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_cli::bench::cpu;
 use tokio::time::Instant;
 
-use crate::cases::{CAPACITY, Case, REDIS_DEDUPLICATED, REFILL_PER_MINUTE};
+use crate::cases::{CAPACITY, Case, REDIS_DEDUPLICATED, REDIS_INCREX, REDIS_INCREX_PIPELINED, REFILL_PER_MINUTE};
 use crate::keys::unique_id;
 use crate::measure::{Caller, Measured};
 use crate::resp::Connection;
@@ -109,12 +109,30 @@ async fn wait_for_replicas(master: u16) -> Result<(), String> {
     }
 }
 
-/// Makes `calls` calls of the script with `redis-benchmark`, and blocks meanwhile. `pid` is the server's process.
+/// Returns whether `case` counts a fixed window with the built-in command `INCREX`, in place of the script.
+pub(crate) fn uses_increx(case: Case) -> bool {
+    matches!(case, REDIS_INCREX | REDIS_INCREX_PIPELINED)
+}
+
+/// Returns whether the installed Redis has that command.
+pub(crate) async fn has_increx() -> Result<bool, String> {
+    let mut servers = Servers::under(&std::env::temp_dir())?;
+    let mut connection = Connection::to(start(&mut servers, Durability::Memory).await?).await?;
+    connection.add(&["COMMAND", "INFO", "INCREX"]);
+    Ok(!connection.call(1).await?.is_empty())
+}
+
+/// Makes `calls` checks with `redis-benchmark`, and blocks meanwhile. `pid` is the server's process.
 pub(crate) async fn benchmark(port: u16, pid: u32, case: Case, keys: u64, calls: u64) -> Result<Measured, String> {
     let sha = Connection::to(port).await?.text(&["SCRIPT", "LOAD", SCRIPT]).await?;
     let flags = format!("-h 127.0.0.1 -p {port} -c {} -P {} -r {keys} -n {calls} --csv", case.callers, case.batch);
     let mut command = Command::new("redis-benchmark");
-    command.args(flags.split(' ')).args(["EVALSHA", &sha, "1", "user:__rand_int__"]).args(script_arguments());
+    command.args(flags.split(' '));
+    if uses_increx(case) {
+        command.args(["INCREX", "user:__rand_int__", "BYINT", "1", "UBOUND", &CAPACITY.to_string(), "EX", "60", "ENX"]);
+    } else {
+        command.args(["EVALSHA", &sha, "1", "user:__rand_int__"]).args(script_arguments());
+    }
     let describe = |error: std::io::Error| format!("redis-benchmark (Debian: redis-tools): {error}");
     let server_cpu = || cpu::of(pid).ok_or("redis-server exited");
     let before = server_cpu()?;
