@@ -63,22 +63,6 @@ test("2,000 callers get their own answers over few connections", async (context)
   assert.equal(Math.max(...seen.map((one) => one.calls?.length ?? 1)), 64);
 });
 
-test("calls leave before the end of a long turn, but only in batches that are worth it", async (context) => {
-  const { client, seen, clock } = await start(context);
-  // Each call reaches its gateway some microtasks after it starts.
-  const microtasks = async () => {
-    for (let step = 0; step < 20; step++) await undefined;
-  };
-  const calls = [];
-  for (let key = 0; key < 30; key++) {
-    calls.push(client.check("p", key));
-    await microtasks();
-    clock.now += 0.1;
-  }
-  assert.deepEqual((await Promise.all(calls)).map((one) => Number(one.limits[0].key)), [...calls.keys()]);
-  assert.deepEqual(sizes(seen), [12, 12, 6]);
-});
-
 test("a batch has one token, timeout and set of headers, and at most 64 KiB", async (context) => {
   const tokens = [];
   const { client, seen } = await start(context, { token: () => tokens.pop() ?? "t" });
@@ -232,6 +216,19 @@ test("a closed connection is replaced only before the request is written", async
   await client.check("p", "k");
   await assert.rejects(client.check("p", "drop"), { code: "unavailable", mayHaveCharged: true });
   assert.deepEqual([seen.length, seen[0].socket === seen[1].socket], [2, true]);
+});
+
+test("calls of a long turn are not written to a connection that was closed during it", async (context) => {
+  const { client, seen, clock } = await start(context);
+  await Promise.all(burst(client, 2));
+  seen.pop().socket.destroy();
+  const calls = [];
+  for (let key = 0; key < 30; key++) {
+    calls.push(client.check("p", key));
+    for (let microtask = 0; microtask < 20; microtask++) await undefined;
+    clock.now += 0.1;
+  }
+  assert.deepEqual((await Promise.all(calls)).map((one) => Number(one.limits[0].key)), [...calls.keys()]);
 });
 
 test("a failed TLS handshake is no outage", async (context) => {

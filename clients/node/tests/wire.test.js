@@ -8,6 +8,7 @@ const diagnostics = require("node:diagnostics_channel");
 const { once } = require("node:events");
 const { readFileSync } = require("node:fs");
 const { mkdtemp, rm } = require("node:fs/promises");
+const http = require("node:http");
 const https = require("node:https");
 const net = require("node:net");
 const { tmpdir } = require("node:os");
@@ -16,6 +17,7 @@ const { test } = require("node:test");
 const { promisify } = require("node:util");
 const { Client } = require("..");
 const { ResponseParser } = require("../lib/http/response-parser.js");
+const { isTraced } = require("../lib/http/runtime.js");
 const { until } = require("./cluster.js");
 
 const run = promisify(execFile);
@@ -67,6 +69,8 @@ test("a connection is kept only after a response with a certain end", () => {
     ["HTTP/1.0 200 OK\r\nContent-Length: 0\r\n\r\n", false],
     [sized("a", "Connection: Close\r\n"), false],
     ["HTTP/1.1 200 OK\r\n\r\na", false],
+    ["HTTP/1.1 200 OK\r\nTransfer-Encoding: identity\r\n\r\na", false],
+    ["HTTP/1.1 200 OK\r\nTransfer-Encoding: identity, chunked\r\n\r\n0\r\n\r\n", true],
     [sized("a") + sized("b"), false],
   ]) {
     assert.equal(parse(text).keepsAlive, expected, text);
@@ -77,6 +81,7 @@ test("a malformed or endless head is an error", () => {
   const chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
   for (const [text, message] of [
     ["\0\0", /not HTTP/],
+    ["HTTP/1.1 200 OK\n\n", /carriage return/],
     ["HTTP/1.1 20 OK\r\n\r\n", /no status/],
     [sized("a", "Content-Length: 2\r\n"), /length is invalid/],
     [sized("a", "Transfer-Encoding: chunked\r\n"), /transfer encoding/],
@@ -128,7 +133,19 @@ test("a subscriber of node:http's diagnostics sees each request", async (context
   assert.deepEqual([await check("a"), paths], ["a", ["/v1/check"]]);
 });
 
-test("TLS verifies the CA and the name, and keeps its connection", async (context) => {
+test("a patch of node:http or of its agents is noticed, and an unchanged Node is not taken for one", () => {
+  const { prototype: request } = http.ClientRequest;
+  const places = [[https, "request"], [request, "_storeHeader"], [request, "end"], [http.Agent.prototype, "createConnection"], [https.Agent.prototype, "createConnection"]];
+  for (const [owner, name] of places) {
+    const own = owner[name];
+    assert.equal(isTraced(), false);
+    owner[name] = new Proxy(own, {});
+    assert.equal(isTraced(), true, name);
+    owner[name] = own;
+  }
+});
+
+test("TLS verifies the CA and the name, and resumes its session", async (context) => {
   const directory = await mkdtemp(join(tmpdir(), "quorate-"));
   context.after(() => rm(directory, { recursive: true }));
   const quorate = (line) => run(join(process.env.QUORATE_BINARIES, "quorate"), line.split(" "), { cwd: directory });
@@ -136,8 +153,8 @@ test("TLS verifies the CA and the name, and keeps its connection", async (contex
   await quorate("cert server gateway --host localhost --dir .");
   const [cert, key] = ["gateway.crt", "gateway.key"].map((name) => readFileSync(join(directory, name)));
   const names = [];
-  const server = https.createServer({ cert, key }, (request, response) => request.resume().on("end", () => response.end(grant("k"))));
-  await once(server.on("secureConnection", (socket) => names.push(socket.servername)).listen(0, "127.0.0.1"), "listening");
+  const server = https.createServer({ cert, key }, (request, response) => request.resume().on("end", () => response.setHeader("connection", "close").end(grant("k"))));
+  await once(server.on("secureConnection", (socket) => names.push(socket.isSessionReused() || socket.servername)).listen(0, "127.0.0.1"), "listening");
   context.after(() => server.close().closeAllConnections());
   const outcome = async (host, env) => {
     const program = `const client = new (require("..").Client)({ url: "https://${host}:${server.address().port}", timeoutMs: 60000 });
@@ -145,6 +162,6 @@ test("TLS verifies the CA and the name, and keeps its connection", async (contex
     return (await run(process.execPath, ["--eval", program], { cwd: __dirname, env })).stdout.trim();
   };
   const trusting = { NODE_EXTRA_CA_CERTS: join(directory, "ca.crt") };
-  assert.deepEqual([await outcome("localhost", trusting), names], ["true", ["localhost"]]);
+  assert.deepEqual([await outcome("localhost", trusting), names], ["true", ["localhost", true]]);
   assert.deepEqual([await outcome("localhost", {}), await outcome("127.0.0.1", trusting)], ["forbidden", "forbidden"]);
 });

@@ -15,7 +15,6 @@ const { postTraced } = require("./traced.js");
  * @property {(text: string) => boolean} read Returns whether it needs more.
  * @property {() => void} end
  * @property {(cause: unknown, isSent: boolean) => void} fail
- * @property {boolean} [isEarly] Whether the request should not wait for the end of the event loop's turn.
  * @property {Stop} [unawaited] Once this has aborted, the process may exit before the response.
  * @property {{ aborted: boolean }} [unsentStop] Once this has aborted, the request fails instead of being written.
  */

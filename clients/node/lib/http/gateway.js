@@ -16,9 +16,6 @@ const { builtin, captureContext, nextTurn } = require("./runtime.js");
 
 const ROUTES = new Set("check peek refund reserve settle adjust block reset permits/take permits/renew permits/release".split(" "));
 const MAX_BATCH_BYTES = 65_536;
-/** In a long turn, this many calls leave before its end. The gateway then decides them while the application takes more requests. */
-const EARLY_BATCH_CALLS = 12;
-const EARLY_BATCH_AFTER_MS = 0.5;
 const BATCH_OVERHEAD_BYTES = '{"calls":[]}'.length;
 const CALL_OVERHEAD_BYTES = '{"":},'.length;
 /** A proxy may send these after it has forwarded the request, so they do not show that nothing ran. */
@@ -30,7 +27,7 @@ const BATCH_HEADERS = { ...ASKING_HEADERS, accept: "application/x-ndjson" };
 
 const byteLength = builtin("node:buffer")?.Buffer.byteLength;
 
-/** @typedef {{ attempt: Attempt, context: Context, resolve: (outcome: Outcome) => void, isEarly: boolean }} Pending */
+/** @typedef {{ attempt: Attempt, context: Context, resolve: (outcome: Outcome) => void }} Pending */
 /** @typedef {{ calls: Pending[], bytes: number }} Batch */
 
 /**
@@ -76,7 +73,6 @@ class Gateway {
   #mergeHeaders = headerMerger();
   /** @type {Pending[]} */
   #pending = [];
-  #firstPendingAt = 0;
 
   /**
    * @param {string} base
@@ -96,14 +92,8 @@ class Gateway {
   post(attempt) {
     return new Promise((resolve) => {
       // A server gets each request in a callback of its own, so a microtask would find only one call.
-      const count = this.#pending.push({ attempt, context: captureContext(), resolve, isEarly: false });
-      if (count === 1) {
-        this.#firstPendingAt = performance.now();
-        void nextTurn().then(() => this.#flush());
-      } else if (count >= EARLY_BATCH_CALLS && performance.now() - this.#firstPendingAt > EARLY_BATCH_AFTER_MS) {
-        for (const pending of this.#pending) pending.isEarly = true;
-        this.#flush();
-      }
+      // Sending before the end of the turn would also write to connections whose closing no poll has seen yet.
+      if (this.#pending.push({ attempt, context: captureContext(), resolve }) === 1) void nextTurn().then(() => this.#flush());
     });
   }
 
@@ -145,7 +135,6 @@ class Gateway {
     /** @type {Receiver} */
     const receiver = {
       unsentStop,
-      isEarly: pending.isEarly,
       start: (status, received) => {
         head = { status, headers: received };
         this.#batching.recordOffer(received);
@@ -193,7 +182,6 @@ class Gateway {
       else this.#batching.recordFailure(isRefused);
     };
     return {
-      isEarly: calls[0].isEarly,
       start: (received, headers) => {
         status = received;
         this.#batching.recordOffer(headers);

@@ -9,8 +9,6 @@ const { CONNECT_TIMEOUT_MS, DRAIN_TIMEOUT_MS, IDLE_TIMEOUT_MS, MAX_IDLE_CONNECTI
 const { ResponseParser } = require("./response-parser.js");
 const { builtin, nextTurn } = require("./runtime.js");
 
-/** An answer this recent shows that its connection is open, as well as a poll before a busy turn of the event loop does. */
-const RECENT_ANSWER_MS = 20;
 /** The client closes this long before the idle timeout that a server has announced. */
 const KEEP_ALIVE_MARGIN_MS = 1000;
 
@@ -149,12 +147,18 @@ class Link {
     const net = builtin("node:net");
     const isTls = protocol === "https:";
     const options = { host, port: port ?? (isTls ? 443 : 80), onread: { buffer: readBuffer, callback } };
-    this.socket = isTls ? builtin("node:tls").connect({ ...options, servername: net.isIP(host) ? undefined : host }) : net.connect(options);
+    const tlsOptions = { servername: net.isIP(host) ? undefined : host, session: pool.session };
+    this.socket = isTls ? builtin("node:tls").connect({ ...options, ...tlsOptions }) : net.connect(options);
+    // Node checks no name in a resumed session, so only a verified one may be kept.
+    this.socket.on("session", (/** @type {Uint8Array} */ session) => this.socket.authorized && (pool.session = session));
     this.socket.setNoDelay(true).setTimeout(IDLE_TIMEOUT_MS);
     this.socket.once(isTls ? "secureConnect" : "connect", () => this.exchange?.write());
     this.socket.on("timeout", () => this.exchange ?? this.close());
     this.socket.on("end", () => (this.exchange ? this.exchange.hangUp() : this.close()));
-    this.socket.on("error", (/** @type {Error} */ error) => this.exchange?.fail(error));
+    this.socket.on("error", (/** @type {Error} */ error) => {
+      pool.session = undefined;
+      this.exchange?.fail(error);
+    });
     this.socket.on("close", () => (this.exchange ? this.exchange.fail(hangUp()) : this.close()));
   }
 
@@ -184,6 +188,11 @@ class Pool {
    * @type {Link[]}
    */
   idle = [];
+  /**
+   * The latest TLS session, which a new connection resumes.
+   * @type {Uint8Array | undefined}
+   */
+  session;
 
   /** @param {Target} target */
   constructor(target) {
@@ -219,10 +228,8 @@ class Pool {
       return receiver.fail(error, false);
     }
     const exchange = (link.exchange = new Exchange(link, request, stop, receiver));
-    if (!link.isReused) return;
-    if (receiver.isEarly && now - link.idleSince < RECENT_ANSWER_MS) return exchange.write();
     // The gateway may have closed the connection while the event loop was busy.
-    void nextTurn().then(() => exchange.write());
+    if (link.isReused) void nextTurn().then(() => exchange.write());
   }
 }
 

@@ -11,6 +11,8 @@ const MAX_HEAD_BYTES = 64 * 1024;
 const VERSION = "HTTP/1.";
 const STATUS_LINE = /^HTTP\/1\.[01] [1-9]\d\d(?: |\r\n)/;
 const CHUNK_SIZE = /^[\da-f]{1,12}(?=[\t ;]|$)/i;
+const ENDS_IN_CHUNKED = /(?:^|[\t ,])chunked$/i;
+const BARE_LINE_FEED = /[^\r]\n/;
 const NOT_ASCII = /[\x80-\xff]/;
 
 const StringDecoder = builtin("node:string_decoder")?.StringDecoder;
@@ -131,6 +133,7 @@ class ResponseParser {
     if (text.startsWith("\r\n")) return 2;
     if (!text.startsWith(VERSION) && !VERSION.startsWith(text) && text !== "\r") throw malformed("it is not HTTP/1", "HPE_INVALID_CONSTANT");
     const end = text.indexOf("\r\n\r\n");
+    if (end < 0 && BARE_LINE_FEED.test(text)) throw malformed("a line ends without a carriage return");
     if (end < 0) return 0;
     if (!STATUS_LINE.test(text)) throw malformed("it has no status");
     const status = Number(text.slice(9, 12));
@@ -139,8 +142,9 @@ class ResponseParser {
     const { connection, "content-length": length, "transfer-encoding": encoding } = headers;
     if (status === 204 || status === 304) {
       this.#state = "done";
-    } else if (encoding !== undefined) {
-      if (length !== undefined || encoding.toLowerCase() !== "chunked") throw malformed("its transfer encoding is invalid");
+    } else if (encoding !== undefined && length !== undefined) {
+      throw malformed("it has both a transfer encoding and a length");
+    } else if (encoding !== undefined && ENDS_IN_CHUNKED.test(encoding)) {
       this.#state = "chunk size";
     } else {
       if (length !== undefined && !/^\d{1,15}$/.test(length)) throw malformed("its length is invalid");

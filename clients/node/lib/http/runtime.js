@@ -83,7 +83,6 @@ function isDefault(dispatcher) {
 const isOwnFetch = cached((value) => source(value).includes("internal/deps/undici"));
 // A patch could send requests to a proxy or a mock that `fetch` bypasses. Tracers, which only watch, set `__wrapped`.
 const isOwnRequest = cached((value) => source(value).includes("new ClientRequest(url, options, cb)") || value?.__wrapped === true);
-const isOwnTlsRequest = cached((value) => !value || (source(value).includes("ClientRequest") && !value.__wrapped));
 const isDefault1 = cached((value) => isDefault(value) || (value.constructor?.name === "Dispatcher1Wrapper" && DISPATCHER_2 in globals));
 const isDefault2 = cached(isDefault);
 
@@ -98,11 +97,36 @@ function canBypassFetch() {
 const channels = CLIENT_EVENTS.map((name) => builtin("node:diagnostics_channel")?.channel(`http.client.${name}`));
 
 /**
- * Returns whether a tracer watches the requests of `node:http` or `node:https`.
+ * Returns a test of whether `owner[name]` is still Node's own, which has one of `marks` in its source. In doubt, it is not.
+ * @param {any} owner
+ * @param {string} name
+ * @param {...string} marks
+ * @returns {() => boolean}
+ */
+function unpatched(owner, name, ...marks) {
+  // Sentry makes its wrappers show the original's source.
+  const isOwn = cached((value) => !value?.__wrapped && !value?.__sentry_original__ && marks.some((mark) => source(value).includes(mark)));
+  return () => !owner || isOwn(owner[name]);
+}
+
+/** The places where tracers, proxy agents and patches for a private CA hook in. */
+const HOOKS = [
+  unpatched(http, "request", "new ClientRequest("),
+  unpatched(https, "request", "ClientRequest"),
+  unpatched(http?.ClientRequest.prototype, "_storeHeader", "processHeader("),
+  unpatched(http?.ClientRequest.prototype, "onSocket", "onSocketNT"),
+  unpatched(http?.ClientRequest.prototype, "end", "_implicitHeader"),
+  unpatched(http?.Agent.prototype, "addRequest", "freeSockets"),
+  unpatched(http?.Agent.prototype, "createConnection", "normalizeArgs(args)", "kProxyConfig"),
+  unpatched(https?.Agent.prototype, "createConnection", "_getSession"),
+];
+
+/**
+ * Returns whether anything watches or changes the requests of `node:http` or `node:https`.
  * @returns {boolean}
  */
 function isTraced() {
-  return http?.request.__wrapped === true || !isOwnTlsRequest(https?.request) || channels.some((channel) => channel?.hasSubscribers);
+  return !HOOKS.every((isUnpatched) => isUnpatched()) || channels.some((channel) => channel?.hasSubscribers);
 }
 
 module.exports = { builtin, canBypassFetch, captureContext, isTraced, nextTurn };

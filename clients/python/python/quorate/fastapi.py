@@ -3,7 +3,7 @@
 import inspect
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, MutableMapping, Sequence
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 
 from fastapi import Depends, HTTPException, Request, Response, WebSocketException
 from fastapi.concurrency import run_in_threadpool
@@ -25,7 +25,6 @@ from ._guard import (
     Rejected,
     can_respond,
     combined,
-    encoded,
     unless_left,
 )
 from ._hooks import watch_starlette
@@ -35,8 +34,6 @@ from ._run import finish_steps
 from ._types import Key, Seconds
 
 __all__ = ["RateLimit"]
-
-_Method = TypeVar("_Method", bound=Callable[..., object])
 
 # The name under which the scope has the value of the dependency `limits`, until the guard takes it.
 _LIMITS = "quorate.limits"
@@ -89,16 +86,13 @@ async def _report(scope: MutableMapping[str, Any], bill: Bill, error: BaseExcept
 def _signature(limits: Callable[..., object]) -> inspect.Signature:
     """Returns a signature for `RateLimit.__call__` by which FastAPI solves `limits` and its dependencies first."""
 
-    def call(request: HTTPConnection, response: Response, _limits: Annotated[Any, Depends(limits)]) -> None: ...
+    async def with_limits(request: HTTPConnection, value: Annotated[Any, Depends(limits)]) -> HTTPConnection:
+        request.scope[_LIMITS] = value
+        return request
+
+    def call(request: Annotated[Any, Depends(with_limits, use_cache=False)], response: Response) -> None: ...
 
     return inspect.signature(call)
-
-
-def _hiding_limits(method: _Method) -> _Method:
-    """Hides the last parameter, which FastAPI would take for a query parameter of a `RateLimit` without `limits`."""
-    signature = inspect.signature(method)
-    vars(method)["__signature__"] = signature.replace(parameters=list(signature.parameters.values())[:-1])
-    return method
 
 
 def _solved(limits: Callable[..., Any]) -> Callback[Request, Limits]:
@@ -169,12 +163,7 @@ class RateLimit:
         if limits is not None:
             self.__signature__ = _signature(limits)
 
-    @_hiding_limits
-    async def __call__(
-        self, request: HTTPConnection, response: Response, _limits: object = None
-    ) -> AsyncIterator[Decision | None]:
-        if self._has_limits:
-            request.scope[_LIMITS] = _limits
+    async def __call__(self, request: HTTPConnection, response: Response) -> AsyncIterator[Decision | None]:
         verdict = await finish_steps(self._guard.admit(cast("Request", request), request.scope))
         if self._guard.may_refund and isinstance(verdict, Admitted):
             verdict = await unless_left(verdict, request.scope)
@@ -188,10 +177,7 @@ class RateLimit:
             by_class.setdefault(_Rejection, _respond)
             raise _Rejection(verdict)
         else:
-            if response.raw_headers:
-                response.headers.update(combined(verdict.rate_limit_headers(200, response.headers.items())))
-            else:
-                response.raw_headers += encoded(combined(verdict.rate_limit_headers(200, ())).items())
+            response.headers.update(combined(verdict.rate_limit_headers(200, response.headers.items())))
             if self._has_limits:
                 request.scope.setdefault(_DECISIONS, {})[self] = verdict.decision
             if verdict.bill is not None:
