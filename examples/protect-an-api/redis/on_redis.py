@@ -28,7 +28,8 @@ def slowapi(route: Function) -> Function:
     limiter = Limiter(get_remote_address, storage_uri=f"redis://127.0.0.1:{PORT}")
     route = limiter.limit("1000000/second", key_func=lambda: "everyone")(route)
     route = limiter.limit("300/minute")(route)
-    return limiter.limit("60/minute", key_func=lambda request: str(request.state.user))(route)
+    route = limiter.limit("60/minute", key_func=lambda request: str(request.state.user))(route)
+    return route
 
 
 def script(get_user: Function) -> Function:

@@ -25,6 +25,7 @@ from ._guard import (
     Rejected,
     can_respond,
     combined,
+    encoded,
     unless_left,
 )
 from ._hooks import watch_starlette
@@ -177,7 +178,10 @@ class RateLimit:
             by_class.setdefault(_Rejection, _respond)
             raise _Rejection(verdict)
         else:
-            response.headers.update(combined(verdict.rate_limit_headers(200, response.headers.items())))
+            if response.raw_headers:
+                response.headers.update(combined(verdict.rate_limit_headers(200, response.headers.items())))
+            else:
+                response.raw_headers += encoded(combined(verdict.rate_limit_headers(200, ())).items())
             if self._has_limits:
                 request.scope.setdefault(_DECISIONS, {})[self] = verdict.decision
             if verdict.bill is not None:
