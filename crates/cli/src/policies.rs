@@ -103,6 +103,8 @@ pub(crate) fn raised_capacity_warning(before: u64, new: &PolicyDef) -> Option<St
 const FORFEITED_ESCROWS: u64 = 3;
 /// The requests that a browser sends at once. A smaller escrow leaves a part of each such burst waiting for a commit.
 const BURST_REQUESTS: u64 = 6;
+/// The longest time to recover a whole limit for which an escrow is recommended.
+const QUICK_RECOVERY: Micros = Micros(60 * 1_000_000);
 /// The time to recover a whole limit from which an escrow gets a warning.
 const SLOW_RECOVERY: Micros = Micros(86_400 * 1_000_000);
 
@@ -114,6 +116,20 @@ fn slow_recovery(algorithm: &AlgorithmDef) -> Option<String> {
         (_, Some(refill)) => Some(format!("takes a day or more to refill at {refill}")),
         _ => Some(format!("a window of {}", algorithm.recovery_time())),
     }
+}
+
+/// Returns a warning if `subject`, a plan or an override with the `effective` numbers, makes forfeits last much longer than
+/// `policy` does. The leader bounds repeated forfeits only by the policy's own numbers.
+pub(crate) fn slower_key_warning(policy: &PolicyDef, subject: &str, effective: &AlgorithmDef) -> Option<String> {
+    if policy.escrow_units() == 0 || slow_recovery(&policy.algorithm).is_some() {
+        return None;
+    }
+    Some(format!(
+        "policy {} has an escrow, but {subject} recovers slowly ({}), so each crash of a leader has a lasting cost, and \
+         repeated crashes can take a key's whole allowance; keep such a quota in a policy without an escrow",
+        policy.name,
+        slow_recovery(effective)?
+    ))
 }
 
 /// Returns warnings about settings that are valid but probably a mistake.
@@ -144,10 +160,11 @@ pub(crate) fn option_warnings(policy: &PolicyDef) -> Vec<String> {
             count(escrow.saturating_mul(FORFEITED_ESCROWS).min(limit))
         ));
     } else if (1..BURST_REQUESTS).contains(&escrow) && !policy.caller_limit {
-        let advice = if limit > BURST_REQUESTS * FORFEITED_ESCROWS {
+        let recovers_soon = policy.algorithm.recovery_time() <= QUICK_RECOVERY;
+        let advice = if recovers_soon && limit > BURST_REQUESTS * FORFEITED_ESCROWS {
             format!("raise it to {BURST_REQUESTS} or more, or remove it")
         } else {
-            format!("remove it, as a larger one would let crashes take much of the {field}")
+            "remove it, as a crash would cost too much with a larger one".to_owned()
         };
         warnings.push(format!(
             "the escrow of policy {} ({escrow} of {}) is too small to help: a browser sends {BURST_REQUESTS} requests at \
@@ -155,6 +172,10 @@ pub(crate) fn option_warnings(policy: &PolicyDef) -> Vec<String> {
             policy.name,
             count(limit)
         ));
+    }
+    for plan in &policy.plans {
+        let effective = policy.algorithm.overridden(&plan.numbers);
+        warnings.extend(slower_key_warning(policy, &format!("plan {}", plan.plan), &effective));
     }
     let lease = policy.lease_units();
     for (field, units) in [("lease", lease), ("max_cost", policy.max_cost.unwrap_or(Cost::MAX).get())] {

@@ -209,12 +209,15 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
 }
 
 /// Returns warnings if the override may not do what was meant: the key is still denied, or loses its usage or its
-/// callers' limit.
+/// callers' limit, or recovers too slowly for an escrow.
 async fn effect_warnings(global: &Global, change: &OverrideChange) -> Vec<String> {
     let (policy, key) = (&change.policy, &change.current.key);
     let Some(report) = connect::key_report(global, policy, key).await else { return Vec::new() };
     let warnings = [caller_limit_warning, block_warning, debt_warning, window_warning];
-    warnings.iter().filter_map(|warning| warning(&report)).collect()
+    let mut warnings: Vec<String> = warnings.iter().filter_map(|warning| warning(&report)).collect();
+    let slower = crate::policies::slower_key_warning(&report.def, "this key", &report.effective);
+    warnings.extend(slower.map(|warning| format!("quorate: warning: {warning}")));
+    warnings
 }
 
 /// Completes `new` with the parts that depend on its policy and on the cluster's time.

@@ -12,7 +12,7 @@ use quorate_client::admin::KeyReport;
 use quorate_client::identity::envoy::{SHORT_KEY_BYTES, hashed, shortened};
 
 use super::clients::admin;
-use super::keys::{HINT_TIMEOUT, active_keys};
+use super::keys::{HINT_TIMEOUT, active_keys, has_own_state, has_own_usage};
 use crate::global::Global;
 use crate::key_spelling::quoted;
 
@@ -68,7 +68,7 @@ pub(crate) async fn hashed_key(
         }
         return Found::default();
     }
-    if !is_descriptor(key) && plain.iter().any(|report| report.used.is_some_and(|used| used > 0)) {
+    if !is_descriptor(key) && plain.iter().any(has_own_usage) {
         return Found::default();
     }
     like_others(key, &active_keys(global, policy).await).map_or_else(Found::default, |form| {
@@ -81,7 +81,7 @@ pub(crate) async fn hashed_key(
 
 /// Returns whether the cluster holds anything for the key.
 pub(crate) fn is_known(report: &KeyReport) -> bool {
-    report.has_state
+    has_own_state(report)
         || report.denials > 0
         || report.key_override.is_some()
         || report.assignment.is_some()

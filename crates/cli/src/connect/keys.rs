@@ -116,6 +116,22 @@ pub(crate) fn is_long_descriptor(key: &str) -> bool {
     key.len() > SHORT_KEY_BYTES && key.contains('|') && key.contains('=')
 }
 
+/// Returns whether the key lacks just what a forfeit has taken from every key, also from those that nobody uses.
+fn is_only_forfeited(report: &KeyReport) -> bool {
+    let missing = report.limit.saturating_sub(report.remaining);
+    report.blocked_until.is_none() && report.forfeit.is_some_and(|it| report.unlimited || missing == it.units)
+}
+
+/// Returns whether the key has a block, or usage other than a forfeit.
+pub(crate) fn has_own_state(report: &KeyReport) -> bool {
+    report.has_state && !is_only_forfeited(report)
+}
+
+/// Returns whether a window or a log counts units of the key other than a forfeit.
+pub(crate) fn has_own_usage(report: &KeyReport) -> bool {
+    report.used.is_some_and(|used| used > 0) && !is_only_forfeited(report)
+}
+
 /// Returns the key under which a gateway counts the Envoy descriptor `key`, which it may have shortened. Returns any other
 /// key as it is.
 ///
@@ -127,8 +143,8 @@ pub(crate) async fn counted_key(global: &Global, policy: Option<&str>, key: Stri
     let Ok(admin) = admin(global) else { return key };
     let evidence = async |key: &str| {
         let reports = admin.explain(key, policy).await.ok()?.policies;
-        let has_usage = reports.iter().any(|report| report.used.is_some_and(|used| used > 0));
-        Some((has_usage, reports.iter().any(|report| report.has_state || report.key_override.is_some())))
+        let has_usage = reports.iter().any(has_own_usage);
+        Some((has_usage, reports.iter().any(|report| has_own_state(report) || report.key_override.is_some())))
     };
     let (short, long) = (shortened(key.clone(), SHORT_KEY_BYTES), shortened(key.clone(), KEY_BYTES));
     let (Some(for_short), Some(for_long)) = tokio::join!(evidence(&short), evidence(&long)) else { return key };

@@ -9,6 +9,7 @@ use quorate_client::{Client, DecidedBy};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::health::{agree, leader, wait_for_leaders};
 use quorate_tests::harness::operator::{apply, init_cluster, wait_for_policies};
+use quorate_tests::harness::tool::run;
 use quorate_tests::wait::until;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -167,6 +168,16 @@ async fn lost_leader_costs_each_key_at_most_its_escrow() {
     assert!(forfeited > 0 && forfeited.is_multiple_of(ESCROW), "{forfeited}");
     assert!(losses.iter().all(|loss| *loss <= forfeited), "{losses:?} with {forfeited} forfeited");
     agree(&admin).await;
+
+    // A forfeit gives every key usage, which is no sign that callers are counted under a key's hash.
+    let endpoints = cluster.endpoints().join(",");
+    let tool =
+        |line: &str| run("quorate", line.split(' ').chain(["--endpoints", &endpoints, "--timeout", "30s", "--json"]));
+    assert_eq!(tool("explain abc").json()["key"], "abc");
+    let hash = "ba7816bf8f01cfea414140de5dae2223";
+    assert!(client.check(POLICY, hash).await.expect("a decision").allowed);
+    until("the hash has usage of its own", || async { (tool("explain abc").json()["key"] == hash).then_some(()) })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -81,7 +81,11 @@ pub(super) fn find(global: &Global, command: &mut Command) -> Vec<String> {
 
 /// Returns whether callers have used the key. A block or an override does not show that.
 fn is_used(report: &KeyReport) -> bool {
-    report.denials > 0 || report.used.map_or(report.has_state && report.blocked_until.is_none(), |used| used > 0)
+    let has_usage = match report.used {
+        Some(_) => connect::has_own_usage(report),
+        None => connect::has_own_state(report) && report.blocked_until.is_none(),
+    };
+    report.denials > 0 || has_usage
 }
 
 fn is_adapters(report: &KeyReport) -> bool {

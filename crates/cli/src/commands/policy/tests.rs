@@ -75,7 +75,13 @@ fn warns_of_an_escrow_below_a_browsers_burst() {
                     beyond the escrow wait for the disks, with the checks that are sent beside them; raise it to 6 or \
                     more, or remove it";
     assert_eq!(warnings(20, "'5%'"), [one_unit]);
-    assert!(matches!(&warnings(10, "5")[..], [only] if only.ends_with("let crashes take much of the capacity")));
+    assert!(matches!(&warnings(10, "5")[..], [only] if only.ends_with("too much with a larger one")));
+    assert!(matches!(&warnings(61, "5")[..], [only] if only.ends_with("too much with a larger one")));
+    let with_plan =
+        |refill| format!("6\n[[plan]]\nname = 'free'\nlimits.p = {{ capacity = 100, refill = '{refill}' }}");
+    let slow = "policy p has an escrow, but plan free recovers slowly (takes a day or more to refill at 100/d)";
+    assert!(matches!(&warnings(20, &with_plan("100/d"))[..], [only] if only.starts_with(slow)));
+    assert_eq!(warnings(20, &with_plan("100/m")), [""; 0]);
     for escrow in ["'30%'", "6", "0"] {
         assert_eq!(warnings(20, escrow), [""; 0], "{escrow}");
     }
