@@ -26,9 +26,13 @@ def remember_user(get_user: Function) -> Function:
 
 def slowapi(route: Function) -> Function:
     limiter = Limiter(get_remote_address, storage_uri=f"redis://127.0.0.1:{PORT}")
-    route = limiter.limit("1000000/second", key_func=lambda: "everyone")(route)
-    route = limiter.limit("300/minute")(route)
-    route = limiter.limit("60/minute", key_func=lambda request: str(request.state.user))(route)
+    limits: list[Callable[[Function], Function]] = [
+        limiter.limit("1000000/second", key_func=lambda: "everyone"),
+        limiter.limit("300/minute"),
+        limiter.limit("60/minute", key_func=lambda request: str(request.state.user)),
+    ]
+    for limit in limits:
+        route = limit(route)
     return route
 
 
