@@ -32,6 +32,8 @@ export interface ClientOptions {
   maxConnections?: number | undefined;
   /** Whether the calls of one turn of the event loop share a request, if the gateway offers that. The default is true. */
   batch?: boolean | undefined;
+  /** Whether requests use `node:http` even if no tracer is found, for example for a `PerformanceObserver`. The default is false. */
+  nodeHttp?: boolean | undefined;
 }
 
 /** The result of a call. It has either `decision` or `error`. */

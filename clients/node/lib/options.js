@@ -1,7 +1,7 @@
 // Refuses options that would be ignored, such as a misspelled or positional cost.
 "use strict";
 
-const CLIENT = ["url", "token", "timeoutMs", "onUnavailable", "onDecision", "proxyRetries", "keepDenials", "maxConnections", "batch"];
+const CLIENT = ["url", "token", "timeoutMs", "onUnavailable", "onDecision", "proxyRetries", "keepDenials", "maxConnections", "batch", "nodeHttp"];
 const AMOUNTS = ["cost", "limit", "windowMs", "leave"];
 const CALL = ["timeoutMs", "signal"];
 const REQUEST_ID = ["requestId", "requestTtlMs", "retry"];

@@ -84,6 +84,7 @@ class Transport {
   /** @type {Gateway[]} */
   #gateways = [];
   #mayBatch;
+  #usesNodeHttp;
   #token;
   /** @type {{ token?: string, headers: Record<string, string> } | undefined} */
   #latestHeaders;
@@ -101,7 +102,7 @@ class Transport {
   #refusedAt = -Infinity;
 
   /** @param {Api.ClientOptions} options */
-  constructor({ url = "http://127.0.0.1:8080", token, timeoutMs, batch, maxConnections }) {
+  constructor({ url = "http://127.0.0.1:8080", token, timeoutMs, batch, nodeHttp, maxConnections }) {
     this.#inFlight = new InFlight(this.#stalls, maxConnections);
     this.#lateConnections = new Semaphore(this.#inFlight.maxConnections);
     this.timeoutMs = timeoutMs ?? CHECK_TIMEOUT_MS;
@@ -110,6 +111,7 @@ class Transport {
     this.#urls = (typeof url === "string" ? url.split(",") : url).map((one) => baseUrl(one.trim()));
     this.#token = token;
     this.#mayBatch = flag({ batch }, "batch", true);
+    this.#usesNodeHttp = flag({ nodeHttp }, "nodeHttp", false);
     if (this.#urls.length === 0) throw new TypeError("the list of gateways is empty");
   }
 
@@ -290,7 +292,7 @@ class Transport {
    */
   #post(index, attempt) {
     if (!canBypassFetch()) return postWithFetch(attempt);
-    this.#gateways[index] ??= new Gateway(this.#urls[index], this.#mayBatch);
+    this.#gateways[index] ??= new Gateway(this.#urls[index], { mayBatch: this.#mayBatch, usesNodeHttp: this.#usesNodeHttp });
     return this.#gateways[index].post(attempt);
   }
 

@@ -13,6 +13,7 @@ const https = require("node:https");
 const net = require("node:net");
 const { tmpdir } = require("node:os");
 const { join } = require("node:path");
+const { PerformanceObserver } = require("node:perf_hooks");
 const { test } = require("node:test");
 const { promisify } = require("node:util");
 const { Client } = require("..");
@@ -34,7 +35,7 @@ function parse(...pieces) {
 }
 
 /** Starts a server that calls `answer` for each request, and returns a client of it. */
-async function start(context, answer) {
+async function start(context, answer, options) {
   const sockets = [];
   const server = net.createServer((socket) => {
     sockets.push(socket.on("error", () => {}));
@@ -42,7 +43,7 @@ async function start(context, answer) {
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
   context.after(() => server.close() && sockets.forEach((socket) => socket.destroy()));
-  const client = new Client({ url: `http://127.0.0.1:${server.address().port}`, timeoutMs: 60_000 });
+  const client = new Client({ url: `http://127.0.0.1:${server.address().port}`, timeoutMs: 60_000, ...options });
   return { sockets, check: async (key) => (await client.check("p", key)).limits[0].key };
 }
 
@@ -131,6 +132,25 @@ test("a subscriber of node:http's diagnostics sees each request", async (context
   diagnostics.subscribe("http.client.request.start", record);
   context.after(() => diagnostics.unsubscribe("http.client.request.start", record));
   assert.deepEqual([await check("a"), paths], ["a", ["/v1/check"]]);
+});
+
+test("with nodeHttp, a PerformanceObserver sees each request", async (context) => {
+  const { check } = await start(context, (socket, key) => socket.write(sized(grant(key))), { nodeHttp: true });
+  const names = [];
+  const observer = new PerformanceObserver((list) => names.push(...list.getEntries().map((entry) => entry.name)));
+  observer.observe({ type: "http" });
+  context.after(() => observer.disconnect());
+  await check("a");
+  await until(() => names.length > 0);
+  assert.deepEqual(names, ["HttpClient"]);
+});
+
+test("both kinds of connection accept the same versions in a status line", async (context) => {
+  for (const nodeHttp of [false, true]) {
+    const { check } = await start(context, (socket, version) => socket.end(sized(grant(version)).replace("1.1", version)), { nodeHttp });
+    for (const version of ["0.9", "1.0", "2.0"]) assert.equal(await check(version), version);
+    await assert.rejects(check("3.0"), { code: "unavailable" });
+  }
 });
 
 test("a patch of node:http or of its agents is noticed, and an unchanged Node is not taken for one", () => {

@@ -1,13 +1,10 @@
-// Sends requests to one URL: on a socket of its own, or over `node:http` while a tracer watches that.
-//
-// Invariant: a request moves to another connection only if none of its bytes was written. A reset of a reused connection
-// does not show whether the gateway has read the request.
+// Sends requests to one URL: on a socket of its own, or over `node:http` if the program or a tracer wants that.
 "use strict";
 /** @import { Stop } from "../stop.js" */
 
+const { postOverNodeHttp } = require("./node-http.js");
 const { Pool } = require("./pool.js");
 const { builtin, isTraced } = require("./runtime.js");
-const { postTraced } = require("./traced.js");
 
 /**
  * @typedef {object} Receiver It gets exactly one call of `end` or `fail`.
@@ -30,11 +27,16 @@ class Endpoint {
   #target;
   #host;
   #pool;
+  #usesNodeHttp;
   /** @type {{ route: string, headers: object, text: string } | undefined} */
   #latestHead;
 
-  /** @param {string} base The URL to which routes are appended. */
-  constructor(base) {
+  /**
+   * @param {string} base The URL to which routes are appended.
+   * @param {boolean} usesNodeHttp Whether to use `node:http` even without a tracer.
+   */
+  constructor(base, usesNodeHttp) {
+    this.#usesNodeHttp = usesNodeHttp;
     const url = new URL(base);
     this.#target = builtin("node:url").urlToHttpOptions(url);
     this.#host = url.host;
@@ -50,7 +52,7 @@ class Endpoint {
    * @returns {void}
    */
   post(route, headers, body, stop, receiver) {
-    if (isTraced()) return postTraced(this.#target, route, headers, body, stop, receiver);
+    if (this.#usesNodeHttp || isTraced()) return postOverNodeHttp(this.#target, route, headers, body, stop, receiver);
     if (this.#latestHead?.headers !== headers || this.#latestHead.route !== route) {
       let text = `POST ${this.#target.path}${route} HTTP/1.1\r\nhost: ${this.#host}\r\nconnection: keep-alive\r\n`;
       for (const name in headers) {

@@ -76,10 +76,10 @@ class Gateway {
 
   /**
    * @param {string} base
-   * @param {boolean} mayBatch
+   * @param {{ mayBatch: boolean, usesNodeHttp: boolean }} options
    */
-  constructor(base, mayBatch) {
-    this.#endpoint = new Endpoint(base);
+  constructor(base, { mayBatch, usesNodeHttp }) {
+    this.#endpoint = new Endpoint(base, usesNodeHttp);
     this.#mayBatch = mayBatch;
     this.#batching = new Batching(this.#endpoint);
   }

@@ -8,8 +8,9 @@
 const { builtin } = require("./runtime.js");
 
 const MAX_HEAD_BYTES = 64 * 1024;
-const VERSION = "HTTP/1.";
-const STATUS_LINE = /^HTTP\/1\.[01] [1-9]\d\d(?: |\r\n)/;
+const VERSION = "HTTP/";
+/** The versions that `node:http` accepts. Some proxies copy that of their upstream. */
+const STATUS_LINE = /^HTTP\/(?:0\.9|1\.[01]|2\.0) [1-9]\d\d(?: |\r\n)/;
 const CHUNK_SIZE = /^[\da-f]{1,12}(?=[\t ;]|$)/i;
 const ENDS_IN_CHUNKED = /(?:^|[\t ,])chunked$/i;
 const BARE_LINE_FEED = /[^\r]\n/;
@@ -60,6 +61,8 @@ class ResponseParser {
   #decoder;
   /** Whether the connection can take another request after this response. */
   keepsAlive = false;
+  /** How long the server says that it keeps an idle connection. */
+  idleTimeoutMs = Infinity;
 
   /** @param {Pick<Receiver, "start"> & { read: (text: string) => void }} receiver */
   constructor(receiver) {
@@ -131,7 +134,7 @@ class ResponseParser {
    */
   #head(text) {
     if (text.startsWith("\r\n")) return 2;
-    if (!text.startsWith(VERSION) && !VERSION.startsWith(text) && text !== "\r") throw malformed("it is not HTTP/1", "HPE_INVALID_CONSTANT");
+    if (!text.startsWith(VERSION) && !VERSION.startsWith(text) && text !== "\r") throw malformed("it is not HTTP", "HPE_INVALID_CONSTANT");
     const end = text.indexOf("\r\n\r\n");
     if (end < 0 && BARE_LINE_FEED.test(text)) throw malformed("a line ends without a carriage return");
     if (end < 0) return 0;
@@ -151,8 +154,9 @@ class ResponseParser {
       this.#missingBytes = length === undefined ? Infinity : Number(length);
       this.#state = this.#missingBytes > 0 ? "body" : "done";
     }
-    const isPersistent = text[7] === "1" ? connection === undefined || !/close/i.test(connection) : /keep-alive/i.test(connection ?? "");
+    const isPersistent = text.startsWith("HTTP/1.1") ? connection === undefined || !/close/i.test(connection) : /keep-alive/i.test(connection ?? "");
     this.keepsAlive = isPersistent && !this.endsWithConnection;
+    this.idleTimeoutMs = Number(headers["keep-alive"]?.match(/timeout=(\d+)/)?.[1] ?? Infinity) * 1000;
     this.#receiver.start(status, headers);
     return end + 4;
   }
