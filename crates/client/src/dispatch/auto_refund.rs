@@ -21,6 +21,7 @@ use std::task::{Context, Poll, ready};
 use futures::FutureExt as _;
 use futures::future::join_all;
 use quorate_core::{Answer, Cost, Micros, PolicyId};
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
@@ -31,18 +32,21 @@ use crate::caps;
 use crate::error::Error;
 use crate::queue::outcome::{Failure, Outcome};
 use crate::queue::reply::{Cancellation, OutcomeReceiver, ReplySlot};
-use crate::types::charge::{Charge, LimitCharge, ShardCharge, StoredCharge};
+use crate::types::charge::{Charge, ChargedKey, LimitCharge, ShardCharge, StoredCharge};
 use crate::types::check_spec::{CheckSpec, Limit};
 use crate::types::late::{LateGrants, LatePart};
 use crate::types::policies::ClusterTag;
+
+/// The policy, key and cost of each limit of a check, by ordinal.
+type PendingLimits = SmallVec<[(PolicyId, ChargedKey, Cost); 1]>;
 
 /// A queued check that cleans up after cancellation. If it is dropped before it resolves, the check is not sent, or its
 /// charge is refunded.
 pub(crate) struct PendingCheck {
     dispatcher: Arc<Dispatcher>,
     cluster: ClusterTag,
-    /// The policy, key and cost of each limit, by ordinal. Empty for a peek, which charges nothing.
-    limits: Vec<(PolicyId, Box<[u8]>, Cost)>,
+    /// Empty for a peek, which charges nothing.
+    limits: PendingLimits,
     cancellation: Arc<Cancellation>,
     /// If a late grant may need a refund, receives the error at the deadline, while `outcome` stays pending.
     timeout: Option<oneshot::Receiver<Error>>,
@@ -71,8 +75,9 @@ impl PendingCheck {
         let slot = |deadline| ReplySlot::refundable(deadline, overdue_at, Arc::clone(&cancellation));
         let ttl = ttl.filter(|_| !spec.peek);
         let outcome = dispatcher.submit_with_slot(spec, deadline, ttl, slot)?;
-        let record = |limit: &Limit<'_>| (limit.policy_id(), limit.key.as_bytes().into(), limit.units());
-        let limits = if spec.peek { Vec::new() } else { spec.limits.iter().map(record).collect() };
+        let record =
+            |limit: &Limit<'_>| (limit.policy_id(), ChargedKey::from_slice(limit.key.as_bytes()), limit.units());
+        let limits = if spec.peek { PendingLimits::new() } else { spec.limits.iter().map(record).collect() };
         let policy = spec.limits.first().and_then(|limit| limit.resolved.as_ref());
         let cluster = policy.map(|policy| policy.cluster).unwrap_or_default();
         let dispatcher = Arc::clone(dispatcher);
@@ -143,7 +148,7 @@ impl Drop for PendingCheck {
 fn charge_of(
     cluster: ClusterTag,
     answer: quorate_core::CommandResult,
-    mut limits: Vec<(PolicyId, Box<[u8]>, Cost)>,
+    mut limits: PendingLimits,
 ) -> Option<ShardCharge> {
     let (receipt, Answer::Decision(decision)) = (answer.receipt, answer.answer) else { return None };
     let item = |limit: &quorate_core::LimitAnswer| {
@@ -176,7 +181,12 @@ impl RefundGuard {
     }
 
     pub(crate) fn add(&mut self, charge: Option<Charge>) {
-        self.parts.extend(charge.into_iter().flat_map(|charge| charge.parts));
+        let Some(Charge { parts, .. }) = charge else { return };
+        if self.parts.is_empty() {
+            self.parts = parts;
+        } else {
+            self.parts.extend(parts);
+        }
     }
 
     /// Disarms the guard: the charges now belong to the caller.

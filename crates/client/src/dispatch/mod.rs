@@ -201,13 +201,13 @@ impl Dispatcher {
             retry.wait_for_retry(failure).await?;
         }
         self.wait_for_topology(deadline).await?;
+        // These two are boxed, so that other checks keep a small future.
         if spec.limits.len() > 1
             && let Some(leased) = self.leased_limits(spec)
         {
-            return leased.decide(self, spec, retry, deadline, options).await;
+            return Box::pin(leased.decide(self, spec, retry, deadline, options)).await;
         }
         if self.takes_permit(spec) {
-            // Boxed, so that other checks keep a small future.
             return Box::pin(self.decide_permit(spec, retry, deadline, options)).await;
         }
         let overdue_at = spec.late.is_some().then_some(deadline);

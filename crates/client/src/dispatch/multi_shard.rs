@@ -265,7 +265,8 @@ impl<'a> ShardResults<'a> {
         peeked: Option<Decision>,
         deadline: Instant,
     ) {
-        let outcome = part.charge_after_peek(dispatcher, deadline).await;
+        // Boxed, so that the usual check keeps a small future.
+        let outcome = Box::pin(part.charge_after_peek(dispatcher, deadline)).await;
         if outcome.is_err() {
             let peeked = peeked.or_else(|| part.outcome().now_or_never()?.ok());
             self.decisions.extend(peeked.filter(|peeked| !peeked.allowed));
@@ -390,7 +391,7 @@ async fn refund_charges(guard: RefundGuard, deadline: Instant) -> Vec<ShardCharg
         guard.keep();
         return Vec::new();
     }
-    guard.refund(deadline).await
+    Box::pin(guard.refund(deadline)).await
 }
 
 /// Merges the decisions of the parts into one, with the limits in the order of `spec`.

@@ -185,6 +185,7 @@ impl Rules {
         let chosen = self.choose_policy.as_ref().and_then(|choose| choose(request));
         let first = chosen.as_deref().unwrap_or(&self.first.policy);
         let mut spec = CheckSpec { shadow: self.shadow, ..CheckSpec::default() };
+        spec.limits.reserve_exact(1 + self.others.len());
         let mut is_shadowed = false;
         for (policy, rule) in self.named(first) {
             if rule.only_if.as_ref().is_some_and(|applies| !applies(request)) {

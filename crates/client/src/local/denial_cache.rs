@@ -69,7 +69,7 @@ struct CachedDenial {
 }
 
 /// The invalidation counter of each limit's key.
-type Counters = SmallVec<[u64; 1]>;
+type Counters = SmallVec<[u64; 3]>;
 
 /// The state captured at a cache miss, before the check is sent. It is needed to cache the response.
 #[derive(Clone, Debug)]

@@ -167,7 +167,12 @@ mod recorder {
                 "none"
             }
         };
-        metrics::histogram!("quorate_client_check_seconds", "by" => by).record(start.0.elapsed().as_secs_f64());
+        // Literals make the key static, which saves its allocations and its hashing.
+        let seconds = match by {
+            "cluster" => metrics::histogram!("quorate_client_check_seconds", "by" => "cluster"),
+            _ => metrics::histogram!("quorate_client_check_seconds", "by" => by),
+        };
+        seconds.record(start.0.elapsed().as_secs_f64());
     }
 
     fn decided(spec: &CheckSpec<'_>, decision: &Decision) -> &'static str {

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use quorate_core::{Answer, CommandResult, Cost, Mark, PolicyId, Receipt, Stamp};
 use quorate_proto::convert::ChargeRef;
 use quorate_proto::v1;
+use smallvec::SmallVec;
 
 use super::decision::{Decision, LimitDecision};
 use super::policies::ClusterTag;
@@ -52,10 +53,13 @@ pub(crate) struct ShardCharge {
     pub(crate) items: Vec<LimitCharge>,
 }
 
+/// A copy of a key for its refund. Middleware makes one for each limit of each request, so a short one needs no allocation.
+pub(crate) type ChargedKey = SmallVec<[u8; 24]>;
+
 #[derive(Clone, Debug)]
 pub(crate) struct LimitCharge {
     pub(crate) policy: PolicyId,
-    pub(crate) key: Box<[u8]>,
+    pub(crate) key: ChargedKey,
     pub(crate) cost: Cost,
     /// Identifies the slot taken in a leaky bucket's queue. `None` for other algorithms.
     pub(crate) mark: Option<i128>,
@@ -98,7 +102,7 @@ impl Charge {
             let recovered_at = one.receipt.stamp.saturating_add(to_micros(one.reset_after));
             let item = LimitCharge {
                 policy: one.id,
-                key: one.key.as_bytes().into(),
+                key: ChargedKey::from_slice(one.key.as_bytes()),
                 cost: one.cost(),
                 mark: one.mark,
                 recovered_at,
@@ -204,7 +208,7 @@ mod tests {
         let (policy, cost) = (PolicyId(1), Cost::ONE);
         let item = |mark, recovered_at| LimitCharge {
             policy,
-            key: Box::default(),
+            key: ChargedKey::new(),
             cost,
             mark,
             recovered_at: Stamp(recovered_at),
