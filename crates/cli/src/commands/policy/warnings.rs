@@ -1,5 +1,7 @@
 //! The warnings about a policy file and about the changes that it makes.
 
+use std::collections::HashMap;
+
 use quorate_core::PolicyDef;
 use quorate_core::policy::file::{OverrideSpec, PolicyFile};
 
@@ -36,27 +38,35 @@ pub(super) fn warn(warnings: &[String]) {
     }
 }
 
-/// Returns the first few warnings about the settings of `defs`, and a count of the rest.
-pub(super) fn option_warnings(defs: &[PolicyDef]) -> Vec<String> {
-    let mut all = defs.iter().flat_map(policies::option_warnings);
+/// Returns the first few of `all` warnings, and a count of the rest, which are about `subject`.
+fn first_few(mut all: impl Iterator<Item = String>, subject: &str) -> Vec<String> {
     let mut listed: Vec<String> = all.by_ref().take(LISTED_ITEMS).collect();
     let rest = all.count();
     if rest > 0 {
-        listed.push(format!("and {rest} more about the settings of policies"));
+        listed.push(format!("and {rest} more about {subject}"));
     }
     listed
 }
 
-/// Returns the first few warnings about overrides whose keys probably match nothing, and a count of the rest.
+/// Returns warnings about the settings of `defs`.
+pub(super) fn option_warnings(defs: &[PolicyDef]) -> Vec<String> {
+    first_few(defs.iter().flat_map(policies::option_warnings), "the settings of policies")
+}
+
+/// Returns warnings about overrides whose keys probably match nothing.
 pub(super) fn key_warnings(overrides: &[OverrideSpec]) -> Vec<String> {
     let warning = |spec: &OverrideSpec| Some(format!("line {}: {}", spec.line, literal_key_warning(&spec.value.key)?));
-    let mut all = overrides.iter().filter_map(warning);
-    let mut listed: Vec<String> = all.by_ref().take(LISTED_ITEMS).collect();
-    let rest = all.count();
-    if rest > 0 {
-        listed.push(format!("and {rest} more about the keys of overrides"));
-    }
-    listed
+    first_few(overrides.iter().filter_map(warning), "the keys of overrides")
+}
+
+/// Returns warnings about overrides that recover too slowly for the escrow of their policy, if `policies` has that.
+pub(super) fn escrow_warnings(overrides: &[OverrideSpec], policies: &HashMap<&str, &PolicyDef>) -> Vec<String> {
+    let warning = |spec: &OverrideSpec| {
+        let policy = policies.get(&*spec.policy)?;
+        let effective = policy.algorithm.overridden(&spec.value);
+        Some(format!("line {}: {}", spec.line, policies::slower_key_warning(policy, "this override", &effective)?))
+    };
+    first_few(overrides.iter().filter_map(warning), "overrides under an escrow")
 }
 
 /// Returns warnings about the first few token buckets whose capacity rises. They are kept apart from the view's
