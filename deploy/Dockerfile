@@ -8,7 +8,6 @@ ARG RUST_IMAGE=rust:1.95-bookworm
 FROM scratch AS base
 LABEL org.opencontainers.image.title="Quorate" \
       org.opencontainers.image.description="A Raft-replicated rate limiter" \
-      org.opencontainers.image.source="https://github.com/quorate/quorate" \
       org.opencontainers.image.licenses="Apache-2.0"
 ENV PATH=/bin \
     QUORATE_CONFIG=/etc/quorate/node.toml

@@ -7,6 +7,8 @@ pub use shutdown::Shutdown;
 /// Compiles the examples in the client's Markdown pages as doctests.
 #[cfg(doctest)]
 mod pages {
+    #[doc = include_str!("../docs/controls.md")]
+    struct Controls;
     #[doc = include_str!("../docs/client/failure.md")]
     struct Failure;
     #[doc = include_str!("../docs/client/guide.md")]

@@ -123,19 +123,14 @@
 //!
 //! # Further reading
 //!
-//! - [The guide]: choosing algorithms, keys and failure behavior
-//! - [The denial cache]
-//! - [Leases]
-//! - [Several limits in one check]
-//! - [Waiting for a limit]
-//! - [Outages and fallbacks]
+//! The manual has these pages in `docs/client` of the source, and in `share/doc/quorate/docs/client` of an installation:
 //!
-//! [The guide]: https://github.com/quorate/quorate/blob/main/docs/client/guide.md
-//! [The denial cache]: https://github.com/quorate/quorate/blob/main/docs/client/denials.md
-//! [Leases]: https://github.com/quorate/quorate/blob/main/docs/client/leases.md
-//! [Several limits in one check]: https://github.com/quorate/quorate/blob/main/docs/client/several-limits.md
-//! [Waiting for a limit]: https://github.com/quorate/quorate/blob/main/docs/client/waiting.md
-//! [Outages and fallbacks]: https://github.com/quorate/quorate/blob/main/docs/client/failure.md
+//! - `guide.md`: choosing algorithms, keys and failure behavior
+//! - `denials.md`: the denial cache
+//! - `leases.md`: granting a hot key's units in the client
+//! - `several-limits.md`: several limits in one check
+//! - `waiting.md`: waiting for a limit
+//! - `failure.md`: outages and fallbacks
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

@@ -5,7 +5,4 @@ type: application
 version: 0.7.0
 appVersion: "0.7.0"
 kubeVersion: ">=1.28.0-0"
-home: https://github.com/quorate/quorate
-sources:
-  - https://github.com/quorate/quorate
 keywords: [rate-limiting, raft, envoy]

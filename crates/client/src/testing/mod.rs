@@ -7,7 +7,7 @@
 //!
 //! ```toml
 //! [dev-dependencies]
-//! quorate-client = { git = "https://github.com/quorate/quorate", features = ["testing"] }
+//! quorate-client = { path = "../quorate/crates/client", features = ["testing"] }
 //! ```
 //!
 //! A test can advance the cluster's clock manually, so it never has to sleep:

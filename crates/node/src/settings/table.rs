@@ -122,8 +122,8 @@ pub const SETTINGS: &[Setting] = &[
         name: "auto_split",
         kind: Kind::Bool,
         default: "",
-        meaning: "Split shards when nodes join, and before a shard reaches its fixed limits. Defaults to true, unless the \
-            cluster was created below cluster version 4. Give every node the same value.",
+        meaning: "Split shards when nodes join, and before a shard reaches its fixed limits. Defaults to true in a new \
+            cluster; an upgraded one keeps its own default. Give every node the same value.",
         set: |config, value| config.auto_split = Some(value.bool()),
     },
     Setting {
@@ -131,8 +131,8 @@ pub const SETTINGS: &[Setting] = &[
         kind: Kind::Bool,
         default: "",
         meaning: "Keep the shards' leaders spread over the nodes. If false, and every node holds every shard, one node leads \
-            them all until it is saturated and spreading proves better. Defaults to false, unless the cluster was created \
-            below cluster version 5. Give every node the same value.",
+            them all until it is saturated and spreading proves better. Defaults to false in a new cluster; an upgraded one \
+            keeps its own default. Give every node the same value.",
         set: |config, value| config.spread_leaders = Some(value.bool()),
     },
     Setting {
@@ -148,7 +148,7 @@ pub const SETTINGS: &[Setting] = &[
         kind: Kind::Whole(0, 2_592_000_000),
         default: "",
         meaning: "Rebuild the replicas of a node on other nodes once it has been down for this many milliseconds; 0 turns \
-            that off. Defaults to 600000, or to 0 if the cluster was created below cluster version 5. Give every node \
+            that off. Defaults to 600000 in a new cluster; an upgraded one keeps its own default. Give every node \
             the same value.",
         set: |config, value| config.repair_after = Some(Duration::from_millis(value.whole())),
     },

@@ -36,27 +36,6 @@ fn copied_into(directory: &Path) -> PathBuf {
     program
 }
 
-/// Runs the examples in the help of each command that leaves the nodes alone.
-fn assert_help_examples_work(dev: &Dev, directory: &Path) {
-    const COMMANDS: &str = "check,peek,adjust,explain,block,unblock,reset,override set,override ls,override rm,keys top,\
-        top,policy validate,policy diff,policy apply,policy ls,policy get,policy rollback,cluster status,\
-        cluster health,snapshot save,token create,audit";
-    fs::write(directory.join("policies.toml"), yearly("example", 1)).expect("a file can be written");
-    for name in COMMANDS.split(',') {
-        let help = run("quorate", name.split(' ').chain(["--help"])).stdout;
-        let examples: Vec<&str> = help.lines().filter_map(|line| line.strip_prefix("  quorate ")).collect();
-        assert!(!examples.is_empty(), "{help}");
-        for example in examples {
-            let mut tool = command("quorate");
-            tool.current_dir(directory).env("QUORATE_ENDPOINTS", dev.endpoints());
-            let output = end(tool.args(example.split(' ').map(|word| word.trim_matches('\''))));
-            // A busy machine can make a node unfit, which `cluster status` and `cluster health` report.
-            let found_problem = name.starts_with("cluster ") && output.code == 9;
-            assert!(output.code == 0 || found_problem, "{example}: {output:?}");
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dev_starts_a_cluster_and_keeps_its_data_across_restarts() {
     let directory = tempfile::tempdir().expect("a temporary directory");
@@ -88,8 +67,6 @@ async fn dev_starts_a_cluster_and_keeps_its_data_across_restarts() {
     let code = again.wait();
     assert!(code.is_some_and(|code| code != 0), "dev must fail on a port in use; it printed: {}", again.printed());
     assert_eq!(again.printed().lines().count(), 1, "the error must be one line: {}", again.printed());
-
-    assert_help_examples_work(&dev, directory.path());
 
     dev.signal(Signal::INT);
     assert_eq!(dev.wait(), Some(0), "Ctrl-C stops it cleanly; it printed: {}", dev.printed());

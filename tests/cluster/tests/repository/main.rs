@@ -8,6 +8,7 @@ mod files;
 mod formats;
 mod imports;
 mod links;
+mod manual;
 mod packages;
 mod planted;
 #[cfg(target_os = "linux")]

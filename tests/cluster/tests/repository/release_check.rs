@@ -24,7 +24,7 @@ impl Checkout {
         checkout.write("bin/failing", "");
         checkout.write(".gitignore", "bin\ntarget\n");
         let recipes = ["docs/recipes/paid-quotas", "docs/recipes/prepaid-credits", "examples/paid-quotas/README"];
-        for page in ["README", "docs/tutorial"].into_iter().chain(recipes) {
+        for page in ["README", "docs/tutorial", "docs/controls"].into_iter().chain(recipes) {
             checkout.write(&format!("{page}.md"), "Run this.\n\n```sh\nquorate status\n```\n");
         }
         checkout.write("crates/node/lib.rs", "");

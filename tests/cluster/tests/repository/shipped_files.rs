@@ -59,7 +59,11 @@ fn systemd_unit_allows_lowering_thread_priority() {
 #[test]
 fn settings_page_matches_the_table() {
     let row = |setting: &Setting| {
-        let default = if setting.default.is_empty() { String::new() } else { format!("`{}`", setting.default) };
+        // A default that depends on the cluster's age is only in the text.
+        let of_new_cluster =
+            setting.meaning.split_once(" in a new cluster").and_then(|(text, _)| text.rsplit(' ').next());
+        let default = of_new_cluster.unwrap_or(setting.default);
+        let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
         let (name, env, flag) = (setting.name, setting.env(), setting.flag());
         format!("| `{name}`<br>`{env}`<br>`--{flag}` | {default} | {} | {} |\n", setting.allowed(), setting.meaning)
     };
