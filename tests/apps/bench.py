@@ -139,8 +139,6 @@ class Bench:
     def share_from_memory(self, contender: Contender) -> float:
         """Returns the share of the shards' answers that waited for no commit, if each user sends a burst."""
         names = ["quorate_escrow_early_grants_total", "quorate_escrow_waits_total"]
-        # An escrow closes while it is idle.
-        contender.requests += self.load.many(contender.port, 1, BURST)[0]
         before = self.counts(*names)
         contender.requests += self.load.many(contender.port, WARM_UP_SECONDS, BURST)[0]
         early, waited = (now - then for now, then in zip(self.counts(*names), before))

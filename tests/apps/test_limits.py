@@ -65,6 +65,13 @@ def test_denied_search_costs_no_other_limit(app: Application, is_signed_in: bool
     assert_address_has(app, source, ADDRESS_LIMIT - SEARCH_LIMIT)
 
 
+@pytest.mark.only("django")
+def test_format_suffix_shares_the_limit_of_its_route(app: Application) -> None:
+    source = new_address()
+    assert app.statuses(SEARCH_LIMIT + EXCESS, "/search.json", source) == {200: SEARCH_LIMIT, 429: EXCESS}
+    assert app.send("/search", source).status == 429
+
+
 @pytest.mark.only(*APPLICATIONS)
 def test_searches_count_by_user_and_against_the_user(app: Application) -> None:
     user, left = new_user(), USER_LIMIT - SEARCH_LIMIT

@@ -154,6 +154,6 @@ def test_record_adds_up_with_replays_refunds_and_outages(cluster: Cluster, tmp_p
 
 
 def test_invoice_fails_for_a_total_without_a_price() -> None:
-    rows = '{"key":"a","plan":null,"used":1} {"key":"b","plan":"pro","used":1}'
+    rows = '{"key":"b","plan":"pro","used":1} {"key":"a","plan":null,"used":1}'
     done = subprocess.run(["jq", "-s", FILES["invoice.jq"]], input=rows, text=True, capture_output=True, check=False)
-    assert (done.returncode, done.stderr) == (5, "no price for the plan of a\n")
+    assert (done.returncode, done.stdout, done.stderr) == (5, "", "no price for the plan of a\n")

@@ -22,6 +22,7 @@ LISTINGS = {
         "paid/policies.toml",
         "paid/orders.py",
         "paid/fastapi_app.py",
+        "paid/django_views.py",
         "paid/orders.js",
         "paid/express.js",
         "paid/axum/orders.rs",

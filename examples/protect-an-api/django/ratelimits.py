@@ -16,11 +16,12 @@ client_ip = client_address(PROXIES)
 def limits(request: HttpRequest) -> list[Limit | None]:
     user = request.user.pk
     address = client_ip(request) or ""  # a request without an address gets 400
+    route = request.resolver_match and request.resolver_match.url_name  # also for /search.json
     return [
         Limit("per-user", user) if user is not None else None,
         Limit("per-address", address),
         Limit("global", "everyone"),
-        Limit("search", address if user is None else user) if request.path_info == "/search" else None,
+        Limit("search", address if user is None else user) if route == "search" else None,
     ]
 
 

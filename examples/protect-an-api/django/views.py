@@ -4,6 +4,7 @@ from rest_framework.decorators import api_view, permission_classes
 from rest_framework.permissions import IsAuthenticated
 from rest_framework.request import Request
 from rest_framework.response import Response
+from rest_framework.urlpatterns import format_suffix_patterns
 
 
 @api_view()
@@ -12,7 +13,7 @@ def items(request: Request) -> Response:
 
 
 @api_view()
-def search(request: Request) -> Response:
+def search(request: Request, format: str | None = None) -> Response:
     return Response([])
 
 
@@ -24,7 +25,7 @@ def me(request: Request) -> Response:
 
 urlpatterns = [
     path("items", items),
-    path("search", search),
+    *format_suffix_patterns([path("search", search, name="search")]),
     path("me", me),
     path("health", lambda request: HttpResponse("ok")),
 ]
