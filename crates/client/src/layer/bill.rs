@@ -8,8 +8,8 @@ use http::StatusCode;
 use http_body::Frame;
 
 use super::decided::Decided;
-use super::grpc;
 use super::rules::Rules;
+use super::status;
 
 type Polled<E> = Poll<Option<Result<Frame<Bytes>, E>>>;
 
@@ -57,7 +57,7 @@ impl Bill {
         match &polled {
             Poll::Ready(Some(Err(_))) => bill.end_with(StatusCode::INTERNAL_SERVER_ERROR),
             Poll::Ready(Some(Ok(frame))) if !frame.data_ref().is_some_and(Bytes::is_empty) => {
-                if let Some(status) = frame.trailers_ref().and_then(grpc::status) {
+                if let Some(status) = frame.trailers_ref().and_then(status::of_grpc_error) {
                     bill.end_with(status);
                 }
             }

@@ -1,8 +1,8 @@
-//! Reads gRPC statuses, and encodes a rejection as a trailers-only response whose status carries the standard error details.
+//! Recognizes gRPC calls, and encodes a rejection as a trailers-only response whose status carries the standard error details.
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
-use http::{HeaderMap, Method, Response, StatusCode};
+use http::{Method, Response, StatusCode};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
@@ -22,12 +22,6 @@ pub(super) fn is_grpc(request: &Parts) -> bool {
         // Accepts `application/grpc`, suffixes such as `+proto`, parameters, and `application/grpc-web`.
         rest.first().is_none_or(|byte| b"+;-".contains(byte))
     })
-}
-
-/// Returns the HTTP equivalent of the gRPC error in `headers`, if they have one, as `google.rpc.Code` defines it.
-pub(super) fn status(headers: &HeaderMap) -> Option<StatusCode> {
-    const BY_CODE: [u16; 17] = [0, 499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401];
-    StatusCode::from_u16(BY_CODE[Code::from_bytes(headers.get("grpc-status")?.as_bytes()) as usize]).ok()
 }
 
 pub(super) fn write(rejection: &Rejection<'_>) -> Response<Bytes> {

@@ -20,7 +20,7 @@ use super::body::ResponseBody;
 use super::rules::Verdict;
 use super::seen::{Mark, Seen};
 use super::service::ResponseFuture;
-use super::{RateLimitLayer, grpc};
+use super::{RateLimitLayer, status};
 use crate::identity::Parts;
 use crate::telemetry::setup::{self, SetupLog};
 
@@ -39,7 +39,7 @@ impl IfUncheckedLayer {
 
     /// Checks a request that has been answered with `response`. Returns the rejection to send in its place, if any.
     async fn check<R>(&self, request: &Parts, seen: Seen, response: &mut Response<R>) -> Option<Response<Bytes>> {
-        let (status, rules) = (grpc::status(response.headers()).unwrap_or(response.status()), &self.limits.rules);
+        let (status, rules) = (status::of_response(response), &self.limits.rules);
         let (is_served, has_failed) = (status.is_success(), status.as_u16() >= 400);
         if is_served && is_preflight(request) {
             return None;

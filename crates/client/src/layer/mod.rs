@@ -69,6 +69,7 @@ mod responses;
 mod rules;
 mod seen;
 mod service;
+mod status;
 mod windows;
 
 use std::fmt;

@@ -12,8 +12,8 @@ use tower_service::Service;
 
 use super::bill::Bill;
 use super::body::ResponseBody;
-use super::grpc;
 use super::rules::{Rules, Verdict};
+use super::status;
 
 /// A service that checks a rate limit before it calls the inner service. Created by
 /// [`RateLimitLayer`](super::RateLimitLayer).
@@ -87,8 +87,7 @@ where
             let mut bill = passed.as_ref().and_then(|(decided, _)| Bill::open(&rules, decided));
             let result = inner.call(Request::from_parts(parts, body)).await;
             if let Some(bill) = &mut bill {
-                let status = |response: &Response<R>| grpc::status(response.headers()).unwrap_or(response.status());
-                bill.end_with(result.as_ref().map_or(StatusCode::INTERNAL_SERVER_ERROR, status));
+                bill.end_with(result.as_ref().map_or(StatusCode::INTERNAL_SERVER_ERROR, status::of_response));
             }
             let mut response = result?;
             if let Some((decided, _)) = &passed {
