@@ -27,7 +27,7 @@ release-check *steps:
 
 # Checks the client with each of its features alone.
 features:
-    .ci/run features
+    .ci/run each_feature
 
 # Applies clippy's fixes and formats the code.
 fix:
@@ -77,6 +77,11 @@ test-openapi *args: programs
 # Follows the README and the tutorial with their default deadlines. Needs an idle machine.
 test-tutorial:
     QUORATE_IDLE=1 cargo test --workspace --test processes tutorial:: -- --test-threads 1
+
+# Runs the recipes and examples of the manuals of 0.5.0 and 0.6.0 against this tree, and expects their old results.
+test-manuals:
+    .ci/run python_package node_package
+    tests/manuals/run "${CARGO_TARGET_DIR:-target}/debug"
 
 # Tests the alerts, and the dashboard's queries. Needs Prometheus and jq.
 test-monitoring: programs

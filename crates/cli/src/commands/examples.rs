@@ -13,9 +13,12 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("check per-user alice --cost 5 --also daily-export=acme", "Charge two limits, or neither"),
     ("peek per-user alice --cost 10", "Ask whether 10 units would be granted"),
     ("reserve per-user alice --cost 20 --ttl 10m", "Charge an estimate, and print its handle"),
-    (r#"settle "$HANDLE" 12"#, "Correct the estimate to 12 units"),
-    (r#"refund "$HANDLE""#, "Give back the whole estimate of a job that failed"),
-    ("permit exports acme --wait 10s -- ./export.sh", "Run a script once the concurrency policy has a free permit"),
+    ("settle HANDLE 12", "Correct an estimate to 12 units; paste the handle that `reserve` has printed"),
+    ("refund HANDLE", "Give back a failed job's estimate; paste the handle that `reserve` has printed"),
+    (
+        "permit exports acme --wait 10s -- ./export.sh",
+        "Run a script once your concurrency policy `exports` has a free permit",
+    ),
     ("adjust per-user alice 20", "Record 20 units that are already used"),
     ("explain alice", "Show a key under all policies"),
     ("explain alice --policy login", "Show it under one"),
@@ -76,12 +79,19 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("audit --action policy --since 7d", "Show the policy changes of the last week"),
     ("bench --policy per-user --rate 500 --duration 2s", "Measure the cluster's latency at 500 checks a second"),
     (
-        r#"bench --url "$URL" -H 'Authorization: Bearer token-{caller}' --callers 4 --duration 2s"#,
+        "bench --url http://127.0.0.1:3000/items -H 'Authorization: Bearer token-{caller}' --callers 4",
         "Load your service as four users, and verify its Retry-After",
     ),
     ("debug bundle", "Collect what a bug report needs"),
     ("context set local --endpoints 127.0.0.1:7600,7601,7602", "Save a cluster's address under a name"),
     ("context use local", "Send later commands to that cluster"),
+];
+
+/// The commands whose examples need more than the policies of `quorated dev`, and where the reader finds that.
+const RECIPES: &[(&str, &str)] = &[
+    ("plan ", "the plans of docs/recipes/paid-quotas.md"),
+    ("usage ", "the policy of docs/recipes/paid-quotas.md"),
+    ("credits ", "the policy of docs/recipes/prepaid-credits.md"),
 ];
 
 /// Adds the examples to the help of the commands below `root`.
@@ -103,7 +113,9 @@ fn attach_below(parents: &str, command: Command) -> Command {
         return command;
     }
     let notes = command.get_after_help().map(|notes| format!("{notes}\n\n")).unwrap_or_default();
-    command.after_help(format!("{notes}Examples:{text}"))
+    let recipe = RECIPES.iter().find(|(group, _)| words.starts_with(group));
+    let recipe = recipe.map(|(_, needs)| format!(", with {needs}")).unwrap_or_default();
+    command.after_help(format!("{notes}Examples{recipe}:{text}"))
 }
 
 #[cfg(test)]
@@ -118,10 +130,10 @@ mod tests {
         let mut commands = BTreeSet::new();
         let root = Cli::definition();
         for (line, _) in EXAMPLES {
-            let command = line.split(" > ").next().unwrap().replace("$URL", "http://a.internal/");
+            let command = line.split(" > ").next().unwrap();
             // Every second part is between quotes, and so is one word.
             let split = |(at, part)| str::split(part, move |letter| letter == ' ' && at % 2 == 0);
-            let words = || command.split(['\'', '"']).enumerate().flat_map(split).filter(|word| !word.is_empty());
+            let words = || command.split('\'').enumerate().flat_map(split).filter(|word| !word.is_empty());
             if let Err(error) = Cli::read_from(["quorate"].into_iter().chain(words())) {
                 panic!("{line}: {error}");
             }

@@ -10,6 +10,7 @@ use quorate_tests::harness::dev::Dev;
 use quorate_tests::harness::operator::yearly;
 use quorate_tests::harness::ports::three_ports;
 use quorate_tests::harness::tool::{ProgramOutput, end, run};
+use quorate_tests::wait::until;
 
 /// The commands, in an order in which each finds what it needs.
 const COMMANDS: &str = "check,peek,reserve,settle,refund,permit,adjust,explain,block,unblock,false-positive,reset,\
@@ -52,15 +53,16 @@ fn shell(dev: &Dev, directory: &Path, script: &str) -> ProgramOutput {
     end(shell.env("QUORATE_ENDPOINTS", dev.endpoints()).env("QUORATE_TIMEOUT", "60s"))
 }
 
-/// Returns the shell's assignments of the variables that `example` uses.
-fn variables(dev: &Dev, example: &str) -> String {
-    if example.contains("$HANDLE") {
+/// Returns `example` with a real handle, and with a real server in place of the reader's service.
+fn completed(dev: &Dev, example: &str) -> String {
+    if example.contains("HANDLE") {
         let reserved = dev.quorate(&["reserve", "per-user", "bob", "--cost", "20", "-o", "json"]);
-        return format!("HANDLE={};", reserved.json()["handle"]);
+        return example.replace("HANDLE", &reserved.json()["handle"].to_string());
     }
     let banner = dev.printed();
     let http_api = banner.split_once("/v1/check").and_then(|(before, _)| before.rsplit_once("http://"));
-    format!("URL=http://{}/openapi.json;", http_api.expect("the banner shows the HTTP API").1)
+    let (_, address) = http_api.expect("the banner shows the HTTP API");
+    example.replace("127.0.0.1:3000/items", &format!("{address}/openapi.json --checks 20"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -68,7 +70,7 @@ async fn examples_in_the_help_succeed() {
     let temporary = tempfile::tempdir().expect("a temporary directory");
     let directory = temporary.path();
     let dev = Dev::start(directory, three_ports());
-    dev.answers().await;
+    until("dev prints its banner", || async { dev.printed().contains("Ctrl-C").then_some(()) }).await;
     for (name, text) in [
         ("recipes.toml", RECIPES),
         ("policies.toml", &yearly("example", 1)),
@@ -86,7 +88,7 @@ async fn examples_in_the_help_succeed() {
         let examples: Vec<&str> = help.lines().filter(|line| line.starts_with("  quorate ")).collect();
         assert!(!examples.is_empty(), "{help}");
         for example in examples {
-            let output = shell(&dev, directory, &format!("{}{example}", variables(&dev, example)));
+            let output = shell(&dev, directory, &completed(&dev, example));
             // A busy machine can make a node unfit, which `cluster status` and `cluster health` report.
             let found_problem = name.starts_with("cluster ") && output.code == 9;
             assert!(output.code == 0 || found_problem, "{example}: {output:?}");
