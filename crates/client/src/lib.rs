@@ -48,7 +48,7 @@
 //! - **Denial caching.** It answers a repeat of a denied check from memory while the denial is still valid, for at most
 //!   a second [by default](ClientBuilder::remember_denials).
 //! - **Leases.** If a policy has a `lease`, it reserves a slice of each hot key's limit and grants checks from that
-//!   without a round trip: see [Leases].
+//!   without a round trip: see `leases.md` under [Further reading](#further-reading).
 //! - **Checks across shards.** It charges the shards concurrently, and refunds the others if one denies: see
 //!   [`Client::check_all`].
 //!
