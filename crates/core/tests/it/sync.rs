@@ -256,3 +256,27 @@ fn commands_round_trip_with_every_option() {
         assert!(text.parse::<Revision>().is_err(), "{text}");
     }
 }
+
+#[test]
+fn preview_names_an_override_that_outlasts_a_change_of_plan() {
+    let then = |plan| on("pro").with_next(NextPlan::new(plan, Stamp(5 * HOUR)));
+    // The override has the limit of `pro`, so it hides nothing before the change.
+    for (state, until, hides_plan, outlasts_plan) in [
+        (on("pro"), None, false, false),
+        (on("free"), None, true, false),
+        (then(Some("free")), None, true, false),
+        (PlanSync::new(None), None, false, true),
+        (then(None), None, false, true),
+        (then(None), Some(5 * HOUR), false, false),
+    ] {
+        let mut fixture = with_policies(TEAMS);
+        sync(&mut fixture, on("pro"));
+        let mut value = Override::new(key_text(0));
+        (value.limit, value.until) = (Some(100), until.map(Stamp));
+        let (key, value) = (fingerprint(0, 0), value.into());
+        decision(fixture.operate(ShardCommand::SetOverride { policy: POLICY, key, value, top_up: false }));
+        let preview = fixture.shard.preview(Stamp(fixture.now), &sync_command(0, state.clone())).unwrap();
+        assert_eq!(preview.overridden == [POLICY], hides_plan, "{state:?}");
+        assert_eq!(preview.overridden_without_plan == [POLICY], outlasts_plan, "{state:?}");
+    }
+}

@@ -50,6 +50,11 @@ fn effect_warnings(policies: &PolicyDefs, command: &Assign, preview: &AssignPrev
         );
         warn("overridden", policy, message);
     }
+    for policy in preview.overridden_without_plan.iter().copied().map(name) {
+        let message =
+            format!("the key's override of policy {policy} outlasts its plan, and applies until it ends or is removed");
+        warn("overridden", policy, message);
+    }
     for &(policy, units) in &preview.moved {
         let policy = name(policy);
         let (cause, advice) = match command.change().at {

@@ -17,8 +17,10 @@ pub struct AssignPreview {
     pub after: Subscription,
     /// Whether the shard would store nothing new, not even a time.
     pub is_redundant: bool,
-    /// The policies under which the key's override hides numbers of the new plan.
+    /// The policies under which the key's override hides numbers of the new plan, or of the scheduled one.
     pub overridden: Vec<PolicyId>,
+    /// The policies under which the key's override still sets its numbers once it has lost its plan.
+    pub overridden_without_plan: Vec<PolicyId>,
     /// The recorded totals that would move to another period, or lose their plan, with their units.
     pub moved: Vec<(PolicyId, u64)>,
     /// The number of keys that count against the cap of the key's `{tag}`, if the key would join them.
@@ -74,6 +76,7 @@ impl Shard {
             after: after.subscription(),
             is_redundant: after == before,
             overridden: Vec::new(),
+            overridden_without_plan: Vec::new(),
             moved: Vec::new(),
             tag_keys,
         };
@@ -82,12 +85,20 @@ impl Shard {
         let takes_effect = after.scheduled().filter(|next| next.target == *target).map_or(t, |next| next.at);
         for policy in self.policy_defs().iter().filter(|policy| !policy.plans.is_empty()) {
             let resolved = self.keys.resolve_key_at(policy.id, command.fingerprint_under(policy.id), t)?;
-            let planned = policy.algorithm_for(target);
-            if let Some(numbers) = policy.plan(&target.plan)
-                && let Some(value) = self.keys.override_at(resolved.key, takes_effect)
-                && (planned.overridden(&value) != planned || (value.unlimited != numbers.unlimited))
-            {
-                preview.overridden.push(policy.id);
+            let scheduled = after.scheduled().map(|next| (after, &next.target, next.at));
+            for (old, new, at) in [(before, target, takes_effect)].into_iter().chain(scheduled) {
+                let Some(value) = self.keys.override_at(resolved.key, at) else { continue };
+                let (planned, numbers) = (policy.algorithm_for(new), policy.plan(&new.plan));
+                let is_unlimited = numbers.is_some_and(|numbers| numbers.unlimited);
+                let policies = match numbers {
+                    Some(_) => &mut preview.overridden,
+                    None if policy.plan(&old.assignment.plan).is_some() => &mut preview.overridden_without_plan,
+                    None => continue,
+                };
+                let hides = planned.overridden(&value) != planned || value.unlimited != is_unlimited;
+                if hides && policies.last() != Some(&policy.id) {
+                    policies.push(policy.id);
+                }
             }
             let ends_period =
                 transition.ends_period(policy, before.current(), self.keys.override_at(resolved.key, t).as_deref());
