@@ -1,16 +1,9 @@
 //! Runs the examples in the CLI's help through a shell, apart from those that change the nodes.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
-use std::process::Command;
-
-use quorate_tests::harness::binaries::binary;
-use quorate_tests::harness::dev::Dev;
 use quorate_tests::harness::operator::yearly;
-use quorate_tests::harness::ports::three_ports;
-use quorate_tests::harness::tool::{ProgramOutput, end, run};
-use quorate_tests::wait::until;
+use quorate_tests::harness::tool::run;
+
+use crate::reader::Reader;
 
 /// The commands, in an order in which each finds what it needs.
 const COMMANDS: &str = "check,peek,reserve,settle,refund,permit,adjust,explain,block,unblock,false-positive,reset,\
@@ -45,42 +38,24 @@ name = "pro"
 limits.monthly = { limit = 100000 }
 "#;
 
-fn shell(dev: &Dev, directory: &Path, script: &str) -> ProgramOutput {
-    let programs = binary("quorate").with_file_name("");
-    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default());
-    let mut shell = Command::new("sh");
-    shell.args(["-c", script]).current_dir(directory).env_clear().env("PATH", path).env("HOME", directory);
-    end(shell.env("QUORATE_ENDPOINTS", dev.endpoints()).env("QUORATE_TIMEOUT", "60s"))
-}
-
-/// Returns `example` with a real handle, and with a real server in place of the reader's service.
-fn completed(dev: &Dev, example: &str) -> String {
+/// Returns `example` with a real handle, and with the HTTP API in place of the reader's service.
+fn completed(reader: &Reader, example: &str) -> String {
     if example.contains("HANDLE") {
-        let reserved = dev.quorate(&["reserve", "per-user", "bob", "--cost", "20", "-o", "json"]);
+        let reserved = reader.dev().quorate(&["reserve", "per-user", "bob", "--cost", "20", "-o", "json"]);
         return example.replace("HANDLE", &reserved.json()["handle"].to_string());
     }
-    let banner = dev.printed();
-    let http_api = banner.split_once("/v1/check").and_then(|(before, _)| before.rsplit_once("http://"));
-    let (_, address) = http_api.expect("the banner shows the HTTP API");
-    example.replace("127.0.0.1:3000/items", &format!("{address}/openapi.json --checks 20"))
+    example.replace("127.0.0.1:3000/items", "127.0.0.1:8080/openapi.json --checks 20")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn examples_in_the_help_succeed() {
-    let temporary = tempfile::tempdir().expect("a temporary directory");
-    let directory = temporary.path();
-    let dev = Dev::start(directory, three_ports());
-    until("dev prints its banner", || async { dev.printed().contains("Ctrl-C").then_some(()) }).await;
-    for (name, text) in [
-        ("recipes.toml", RECIPES),
-        ("policies.toml", &yearly("example", 1)),
-        ("customers.csv", "key,plan\ninitech,pro\n"),
-        ("export.sh", "#!/bin/sh\n"),
-    ] {
-        fs::write(directory.join(name), text).expect("a file can be written");
-    }
-    fs::set_permissions(directory.join("export.sh"), Permissions::from_mode(0o755)).expect("the mode can be set");
-    let applied = shell(&dev, directory, "quorate policy apply recipes.toml");
+    let mut reader = Reader::new();
+    reader.start("quorated dev").await;
+    reader.write("recipes.toml", RECIPES);
+    reader.write("policies.toml", &yearly("example", 1));
+    reader.write("customers.csv", "key,plan\ninitech,pro\n");
+    reader.write("export.sh", "#!/bin/sh\n");
+    let applied = reader.run("chmod +x export.sh && quorate policy apply recipes.toml");
     assert_eq!(applied.code, 0, "{applied:?}");
 
     for name in COMMANDS.split(',') {
@@ -88,7 +63,7 @@ async fn examples_in_the_help_succeed() {
         let examples: Vec<&str> = help.lines().filter(|line| line.starts_with("  quorate ")).collect();
         assert!(!examples.is_empty(), "{help}");
         for example in examples {
-            let output = shell(&dev, directory, &completed(&dev, example));
+            let output = reader.run(&completed(&reader, example));
             // A busy machine can make a node unfit, which `cluster status` and `cluster health` report.
             let found_problem = name.starts_with("cluster ") && output.code == 9;
             assert!(output.code == 0 || found_problem, "{example}: {output:?}");

@@ -19,7 +19,7 @@ use quorate_tests::harness::binaries::binary;
 use quorate_tests::harness::command;
 use quorate_tests::harness::dev::Dev;
 use quorate_tests::harness::ports::three_ports;
-use quorate_tests::harness::tool::end;
+use quorate_tests::harness::tool::{ProgramOutput, end};
 use quorate_tests::wait::{until, until_ok};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
@@ -61,8 +61,7 @@ impl Reader {
                 }
                 ("toml" | "python", text) => {
                     let name = text.lines().next().and_then(|line| line.strip_prefix("# "));
-                    let file = self.directory.path().join(name.expect("the first line names the file"));
-                    fs::write(file, self.with_test_ports(text)).expect("a file can be written");
+                    self.write(name.expect("the first line names the file"), text);
                 }
                 ("console", transcript) => {
                     for step in format!("\n{transcript}").split("\n$ ").skip(1) {
@@ -84,8 +83,8 @@ impl Reader {
             let retries = may_retry(&difference);
             differences.push(difference);
             assert!(retries && differences.len() < ATTEMPTS, "{}", differences.join("\n"));
-            let printed = self.shell(&format!("{undo} && echo undone"));
-            assert!(printed.ends_with("undone\n"), "{printed}");
+            let undone = self.run(undo);
+            assert_eq!(undone.code, 0, "{undone:?}");
         }
     }
 
@@ -147,8 +146,18 @@ impl Reader {
         text.replace(HTTP_API, http_api.expect("the banner shows the HTTP API").1)
     }
 
+    /// Writes a file in the working directory, with the test's ports.
+    pub(crate) fn write(&self, name: &str, text: &str) {
+        fs::write(self.directory.path().join(name), self.with_test_ports(text)).expect("a file can be written");
+    }
+
     /// Runs `script` against the test's ports, and returns what a terminal would show.
     pub(crate) fn shell(&self, script: &str) -> String {
+        self.run(script).stdout.replace('\r', "")
+    }
+
+    /// Runs `script` against the test's ports. Its errors are part of `stdout`.
+    pub(crate) fn run(&self, script: &str) -> ProgramOutput {
         let script = self.with_test_ports(script);
         let programs = binary("quorate").with_file_name("");
         let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default());
@@ -158,7 +167,7 @@ impl Reader {
         if !is_machine_idle() {
             shell.env("QUORATE_TIMEOUT", format!("{DEADLINE_MS}ms"));
         }
-        end(&mut shell).stdout.replace('\r', "")
+        end(&mut shell)
     }
 
     /// Returns the process ID of the node that leads the shard of `alice`, once the cluster is healthy.

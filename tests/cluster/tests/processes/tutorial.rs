@@ -116,8 +116,8 @@ async fn production_controls_print_what_the_page_shows() {
     let mut reader = Reader::new();
     reader.start("quorated dev").await;
     let policies = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/protect-an-api/policies.toml");
-    let applied = reader.shell(&format!("quorate policy apply --yes '{policies}' && echo applied"));
-    assert!(applied.ends_with("applied\n"), "{applied}");
+    let applied = reader.run(&format!("quorate policy apply --yes '{policies}'"));
+    assert_eq!(applied.code, 0, "{applied:?}");
     let mut service = command("protect-an-api");
     let (_, port) = reader.service_address.split_once(':').expect("the address has a port");
     service.env("PORT", port).env("QUORATE_ENDPOINTS", reader.dev().endpoints());

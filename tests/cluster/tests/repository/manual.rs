@@ -30,7 +30,7 @@ fn guarantees_name_the_consistency_model() {
     assert!(page.contains("are *linearizable*") && page.contains("not linearizable"));
 }
 
-/// Whoever registered such a name could serve code to every reader who follows an install command.
+/// The project does not own this address. Its owner could serve code to every reader who follows an install command.
 #[test]
 fn no_page_or_manifest_names_a_repository_of_the_project() {
     let address = ["github.com", "quorate"].join("/");
