@@ -153,7 +153,29 @@ def test_record_adds_up_with_replays_refunds_and_outages(cluster: Cluster, tmp_p
     assert [line["open"] for line in record() if line["job"]["id"] == "old"] == ["refund"]
 
 
-def test_invoice_fails_for_a_total_without_a_price() -> None:
-    rows = '{"key":"b","plan":"pro","used":1} {"key":"a","plan":null,"used":1}'
+def test_total_without_a_price_fails_after_all_other_invoices() -> None:
+    rows = '{"key":"a","plan":null,"used":1} {"key":"b","plan":"pro","used":1} {"key":"c","plan":"old","used":1}'
     done = subprocess.run(["jq", "-s", FILES["invoice.jq"]], input=rows, text=True, capture_output=True, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (5, "", "no price for the plan of a\n")
+    assert (done.returncode, done.stderr) == (5, "no price for the plan of a, c\n")
+    assert json.loads(done.stdout)["key"] == "b"
+
+
+@pytest.mark.parametrize("plan", ["starter", None])
+def test_change_that_ends_the_period_keeps_its_price(cluster: Cluster, plan: str | None) -> None:
+    key = f"leaves-for-{plan}"
+    cluster.call("plans/sync", key=key, plan="pro", anchor="2026-03-01T08:00:00Z")
+    cluster.call("check", policy="monthly", key=key, cost=25_000)
+    cluster.call("plans/sync", key=key, plan=plan, **({"anchor": "2026-03-15T10:22:00Z"} if plan else {}))
+    rows = " ".join(
+        json.dumps(row) for row in cluster.call("usage/get", policy="monthly", key=key)["usage"] if row["used"]
+    )
+    assert [(line["plan"], line["cents"]) for line in jq("-s", FILES["invoice.jq"], stdin=rows)] == [("pro", 5000)]
+
+
+def test_cancellation_warns_of_an_override(cluster: Cluster) -> None:
+    cluster.call("plans/sync", key="capped", plan="pro")
+    command = ["quorate", "override", "set", "monthly", "capped", "--limit", "30"]
+    subprocess.run(command, env=environment(cluster), check=True)
+    (warning,) = cluster.call("plans/sync", key="capped", plan=None)["warnings"]
+    assert (warning["code"], warning["policy"]) == ("overridden", "monthly")
+    assert "outlasts its plan" in warning["message"]
