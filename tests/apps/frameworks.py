@@ -123,14 +123,7 @@ APPLICATIONS = {
         2,
         wrapped("werkzeug.middleware.proxy_fix", "ProxyFix", "app = ProxyFix(app, x_for=2)"),
         # Middleware runs before REST Framework authenticates.
-        Edit(
-            "ratelimits.py",
-            {
-                "request.user.pk": "request.user.pk if hasattr(request, 'user') else None",
-                "Throttle = throttle(": "Early = middleware(",
-            },
-        ),
-        Edit("settings.py", {'["ratelimits.Throttle"]': "[]", '.AddressLimit"': '.AddressLimit", "ratelimits.Early"'}),
+        Edit("settings.py", {'["ratelimits.Throttle"]': "[]"}),
     ),
     "express": node("express", "app.js", {'"/items", optional, limit()': '"/items", limit(), optional'}),
     "fastify": node(
@@ -149,12 +142,11 @@ APPLICATIONS = {
         build=["npm", "run", "--silent", "build", "--", "--noResolve"],
     ),
 }
-# Adds a route that only the limiter before authentication sees. In Flask, the other limiter sees every route.
+# Adds a route that only the limiter before authentication sees. In Flask and Django, the others see every route.
 FORGOTTEN_ROUTES = {
     name: Edit(file, {line: f"{route}{line}"})
     for name, file, line, route in [
         ("fastapi", "app.py", "app.include_router", "app.add_api_route('/forgotten', lambda: 'ok')\n"),
-        ("django", "views.py", 'path("health"', "path('forgotten', lambda request: HttpResponse()), "),
         ("express", "app.js", "return app;", "app.get('/forgotten', (_, response) => response.send()); "),
         ("fastify", "app.js", 'app.get("/health"', "app.get('/forgotten', async () => 'ok'); "),
         ("nestjs", "app.ts", '@Get("health")', "@Get('forgotten') forgotten() { return 'ok'; } "),

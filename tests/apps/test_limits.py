@@ -72,6 +72,13 @@ def test_format_suffix_shares_the_limit_of_its_route(app: Application) -> None:
     assert app.send("/search", source).status == 429
 
 
+@pytest.mark.only("django")
+def test_view_without_the_throttle_is_checked_before_it_runs(app: Application) -> None:
+    source = new_address()
+    assert app.statuses(ADDRESS_LIMIT + EXCESS, "/about", source) == {200: ADDRESS_LIMIT, 429: EXCESS}
+    assert app.send("/health", source).status == 200
+
+
 @pytest.mark.only(*APPLICATIONS)
 def test_searches_count_by_user_and_against_the_user(app: Application) -> None:
     user, left = new_user(), USER_LIMIT - SEARCH_LIMIT

@@ -1,7 +1,10 @@
 """The sign-in recipe, on a cluster with several shards."""
 
 import contextlib
+import json
 import re
+import subprocess
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -9,8 +12,10 @@ from collections.abc import Callable, Iterator
 import pytest
 from callers import at_once, new_address
 from cluster import Cluster
-from pages import assert_commands_print_what_is_shown
-from processes import ROOT, TIMEOUT_SECONDS, until
+from frameworks import EXAMPLES
+from pages import assert_commands_print_what_is_shown, environment
+from processes import ROOT, TIMEOUT_SECONDS, substitute, until
+from sites import LONG_DEADLINE_SECONDS
 
 PAGE = (ROOT / "docs/recipes/sign-in.md").read_text()
 POLICIES = re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)[0]
@@ -91,6 +96,22 @@ def test_parallel_guesses_cannot_exceed_the_limit(cluster: Cluster) -> None:
 def test_attempts_of_a_process_that_dies_count_but_lock_nothing(cluster: Cluster) -> None:
     assert [sign_in(cluster, "unlucky", lambda: None) for _ in range(LIMIT + 1)] == [500] * LIMIT + [429]
     assert 0 < wait_ms(cluster, "unlucky") <= WINDOW_MS
+
+
+def test_django_backend_guards_every_way_to_sign_in(cluster: Cluster) -> None:
+    (backend,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+    (cluster.directory / "signin.py").write_text(substitute(backend, {"timeout=3": f"timeout={LONG_DEADLINE_SECONDS}"}))
+    variables = environment(cluster) | {"PYTHONDONTWRITEBYTECODE": "1"}
+    variables["PYTHONPATH"] += f":{cluster.directory}:{EXAMPLES / 'django'}"
+    printed = subprocess.check_output([sys.executable, ROOT / "tests/apps/django_sign_in.py"], env=variables)
+    assert json.loads(printed) == {
+        "right": [200] * 12,
+        "odd names": [401] * 3,
+        "wrong": [401, 400, 401, 400, 401],
+        "locked": [429, 429, 429],
+        "hours to wait": 1,
+        "outage": [503, 503],
+    }
 
 
 def test_commands_print_what_the_page_shows(cluster: Cluster) -> None:

@@ -10,12 +10,16 @@ from typing import Any
 
 
 def test_client(framework: str) -> Any:
+    if framework != "fastapi":
+        # Flask and Django have no lifespan, so a second start is a second import. REST Framework holds the throttle.
+        holders = ("app", "auth", "ratelimits", "rest_framework", "views")
+        for module in [name for name in sys.modules if name.partition(".")[0] in holders]:
+            del sys.modules[module]
+    if "django.urls" in sys.modules:
+        importlib.import_module("django.urls").clear_url_caches()
     app = importlib.import_module("app").app
     if framework == "fastapi":
         return importlib.import_module("fastapi.testclient").TestClient(app, client=("127.0.0.1", 4711))
-    # Flask and Django have no lifespan, so a second start is a second import.
-    for module in ("app", "ratelimits"):
-        sys.modules.pop(module, None)
     client = importlib.import_module("werkzeug.test").Client(
         lambda environ, start_response: app({**environ, "REMOTE_ADDR": "127.0.0.1"}, start_response)
     )

@@ -25,13 +25,13 @@ def limits(request: HttpRequest) -> list[Limit | None]:
     ]
 
 
+def is_exempt(request: HttpRequest) -> bool:
+    return request.path_info in ("/health", "/metrics")
+
+
 # REST Framework asks its throttle after authentication and permissions.
-Throttle = throttle(limiter, limits=limits)
-# Counts what the throttle never sees, such as wrong tokens, against the address.
-AddressLimit = middleware(
-    limiter,
-    "per-address",
-    if_unchecked=True,
-    trusted_proxies=PROXIES,
-    skip=lambda request: request.path_info in ("/health", "/metrics"),
-)
+Throttle = throttle(limiter, limits=limits, skip=is_exempt)
+# Checks the views without that throttle, such as the admin's pages and `obtain_auth_token`.
+Limits = middleware(limiter, limits=limits, skip=is_exempt)
+# Counts what neither sees, such as wrong tokens, against the address.
+AddressLimit = middleware(limiter, "per-address", if_unchecked=True, trusted_proxies=PROXIES, skip=is_exempt)

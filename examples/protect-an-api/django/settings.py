@@ -1,7 +1,14 @@
 ALLOWED_HOSTS = ["localhost", "127.0.0.1"]
 ROOT_URLCONF = "views"
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "corsheaders", "rest_framework"]
-MIDDLEWARE = ["corsheaders.middleware.CorsMiddleware", "ratelimits.AddressLimit"]
+SESSION_ENGINE = "django.contrib.sessions.backends.cache"  # this example has no database
+MIDDLEWARE = [
+    "corsheaders.middleware.CorsMiddleware",
+    "ratelimits.AddressLimit",
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+    "ratelimits.Limits",
+]
 
 REST_FRAMEWORK = {
     "DEFAULT_AUTHENTICATION_CLASSES": ["auth.BearerAuthentication"],

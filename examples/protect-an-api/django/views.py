@@ -27,5 +27,6 @@ urlpatterns = [
     path("items", items),
     *format_suffix_patterns([path("search", search, name="search")]),
     path("me", me),
+    path("about", lambda request: HttpResponse("a plain view")),
     path("health", lambda request: HttpResponse("ok")),
 ]
