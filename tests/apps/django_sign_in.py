@@ -59,7 +59,7 @@ seen = {
     "right": [way("right") for way in (basic, token) * 6],
     "odd names": [basic("wrong", name) for name in ("", "\U0001f600" * 3000, "a\nb")],
     "wrong": [way("wrong") for way in (basic, token, basic, token, basic)],
-    "locked": [basic("right"), token("right"), web.get("/async").status_code],
+    "locked": [basic("right"), token("right"), web.get("/async").status_code, basic("wrong", "KIM")],
     "hours to wait": round(int(web.get("/async")["Retry-After"]) / 3600),
 }
 vars(sys.modules["signin"])["limiter"] = quorate.Client(f"{HOST}:{free_port()}", timeout=0.05, connect_timeout=0.05)
