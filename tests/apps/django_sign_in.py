@@ -55,11 +55,15 @@ def token(password: str) -> int:
 
 call_command("migrate", verbosity=0)
 User.objects.create_user("kim", password="right")
+# Like a database whose collation ignores accents.
+find_user = User.objects.get_by_natural_key
+User._default_manager.get_by_natural_key = lambda name: find_user(name.replace("\u00ed", "i"))
 seen = {
     "right": [way("right") for way in (basic, token) * 6],
     "odd names": [basic("wrong", name) for name in ("", "\U0001f600" * 3000, "a\nb")],
     "wrong": [way("wrong") for way in (basic, token, basic, token, basic)],
     "locked": [basic("right"), token("right"), web.get("/async").status_code, basic("wrong", "KIM")],
+    "another spelling": basic("right", "k\u00edm"),
     "hours to wait": round(int(web.get("/async")["Retry-After"]) / 3600),
 }
 vars(sys.modules["signin"])["limiter"] = quorate.Client(f"{HOST}:{free_port()}", timeout=0.05, connect_timeout=0.05)

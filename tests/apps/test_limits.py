@@ -36,6 +36,21 @@ def assert_address_has(app: Application, source: str, left: int) -> None:
     assert app.statuses(left + EXCESS, "/items", source) == Counter({200: left, 429: EXCESS})
 
 
+def run_beside(app: Application, interpreter: str, script: str, *arguments: str) -> list[str]:
+    """Runs a script of this directory where `app` runs, and returns the words that it prints."""
+    done = subprocess.run(
+        [interpreter, Path(__file__).with_name(script), *arguments],
+        cwd=app.process.directory,
+        env=app.process.environment,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_SECONDS,
+        check=False,
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout.split()
+
+
 def test_start_logs_no_warning(app: Application) -> None:
     assert app.warnings() == []
 
@@ -77,6 +92,8 @@ def test_view_without_the_throttle_is_checked_before_it_runs(app: Application) -
     source = new_address()
     assert app.statuses(ADDRESS_LIMIT + EXCESS, "/about", source) == {200: ADDRESS_LIMIT, 429: EXCESS}
     assert app.send("/health", source).status == 200
+    runs = run_beside(app, sys.executable, "django_plain_view.py", new_address(), str(ADDRESS_LIMIT + EXCESS))
+    assert runs == [str(ADDRESS_LIMIT)]
 
 
 @pytest.mark.only(*APPLICATIONS)
@@ -188,13 +205,4 @@ def test_forked_workers_share_a_limit(app: Application, framework: str) -> None:
 def test_application_starts_twice_in_one_process(site: Site, app: Application, framework: str) -> None:
     assert site.cluster.post("reset", policy="per-address", key=HOST)[0] == 200
     interpreter, script = (sys.executable, "twice.py") if framework in PYTHON else ("node", "twice.mjs")
-    done = subprocess.run(
-        [interpreter, Path(__file__).with_name(script), framework, str(new_user())],
-        cwd=app.process.directory,
-        env=app.process.environment,
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT_SECONDS,
-        check=False,
-    )
-    assert (done.returncode, done.stderr, done.stdout.split()) == (0, "", ["200"] * SEARCH_LIMIT + ["429"])
+    assert run_beside(app, interpreter, script, framework, str(new_user())) == ["200"] * SEARCH_LIMIT + ["429"]

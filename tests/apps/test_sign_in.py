@@ -109,6 +109,7 @@ def test_django_backend_guards_every_way_to_sign_in(cluster: Cluster) -> None:
         "odd names": [401] * 3,
         "wrong": [401, 400, 401, 400, 401],
         "locked": [429] * 4,
+        "another spelling": 429,
         "hours to wait": 1,
         "outage": [503, 503],
     }
