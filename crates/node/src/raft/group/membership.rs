@@ -125,7 +125,9 @@ where
             self.lease.revoke(self.leadership.borrow().term);
         }
         tracing::info!(node = self.me.0, group = self.id.0, ?change, "changing the group's membership");
-        with_change_timeout(self.raft.change_membership(change, false)).await.map_err(|error| error.to_string())?;
+        // A voter that becomes a learner must miss no entry meanwhile. A leader that was retained would not step down.
+        let retain = voters.contains(&self.me) && learners.iter().any(votes);
+        with_change_timeout(self.raft.change_membership(change, retain)).await.map_err(|error| error.to_string())?;
         Ok(false)
     }
 

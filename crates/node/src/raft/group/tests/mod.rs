@@ -238,6 +238,28 @@ async fn membership_change_completes_only_once_it_is_committed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn voter_that_becomes_a_learner_never_leaves_the_group() {
+    let net = FakeNetwork::default();
+    let mut groups = BTreeMap::new();
+    for node in 1..=4 {
+        groups.insert(NodeId(node), start(&net, node, &MemoryDisk::new(node)).await);
+    }
+    let all = Vec::from_iter(groups.keys().copied());
+    groups[&all[0]].initialize(&all).await.unwrap();
+    let mut leadership = groups[&all[0]].leadership();
+    let known = tokio::time::timeout(LONG_TIMEOUT, leadership.wait_for(|now| now.leader.is_some())).await;
+    let led_by = known.expect("a leader is elected").unwrap().leader.unwrap();
+    let leader = &groups[&led_by];
+    wait_until_leader(leader).await;
+
+    let learners = BTreeSet::from_iter(all.iter().copied().find(|node| *node != led_by));
+    let voters = BTreeSet::from_iter(all.iter().copied().filter(|node| !learners.contains(node)));
+    assert_eq!(leader.change_membership(&voters, &learners).await, Ok(false));
+    tokio::time::sleep(caps::REBALANCE_ACTIVE_INTERVAL).await;
+    assert_eq!(leader.change_membership(&voters, &learners).await, Ok(true), "the learner had to be added again");
+}
+
+#[tokio::test(start_paused = true)]
 async fn group_keeps_serving_while_its_snapshot_waits_for_disk_space() {
     let memory = MemoryDisk::new(1);
     let group = start(&FakeNetwork::default(), 1, &memory).await;
