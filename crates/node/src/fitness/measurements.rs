@@ -45,6 +45,12 @@ impl Measurements {
         self.seen(a, b).map(measure).max(self.seen(b, a).map(measure)).map(Duration::from_micros)
     }
 
+    /// Returns whether `from` can call `to`, while all calls in the other direction fail.
+    pub(super) fn is_one_way(&self, from: NodeId, to: NodeId) -> bool {
+        let loses_all = |from, to| self.seen(from, to).map(|link| link.best_us == 0);
+        (loses_all(from, to), loses_all(to, from)) == (Some(false), Some(true))
+    }
+
     /// Returns whether either end reports the link as broken.
     pub(super) fn is_broken(&self, a: NodeId, b: NodeId) -> bool {
         let reports = |from, to: NodeId| self.of(from).is_some_and(|from| from.broken_links.contains(&to.0));

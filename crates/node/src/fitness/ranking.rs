@@ -220,6 +220,7 @@ impl Ranking {
         match (rank.is_outside_leader_zone, present.is_in_leader_zone) {
             (false, false) => Verdict::Preferred,
             (true, true) => Verdict::Worse,
+            _ if self.has_hidden_advantage(node, leader, replicas) => Verdict::Needed,
             _ if leaves_callers || self.is_far_slower(node, leader, replicas) => Verdict::Worse,
             _ => Verdict::Equal,
         }
@@ -228,10 +229,23 @@ impl Ranking {
     /// Returns whether `node` would lead `replicas` far more slowly than `leader`. It may have no symptom even so, because
     /// another fault can keep it from standing out among all nodes.
     fn is_far_slower(&self, node: NodeId, leader: NodeId, replicas: &[NodeId]) -> bool {
-        // A follower that cannot call out still serves the present leader.
-        let own_view = |follower| self.measurements.seen(leader, follower).map(shortest_us).map(Duration::from_micros);
-        let present = self.latency_over(leader, replicas, own_view);
+        let present = self.latency_by_own_calls(leader, replicas);
         self.latency(node, replicas).zip(present).is_some_and(|(new, present)| stands_out(new, present))
+    }
+
+    /// Returns whether `node` would lead `replicas` far faster than `leader`, with a follower that cannot call out. That
+    /// follower seems far from all nodes, so a distant leader has no symptom.
+    fn has_hidden_advantage(&self, node: NodeId, leader: NodeId, replicas: &[NodeId]) -> bool {
+        let [new, present] = [node, leader].map(|leader| self.latency_by_own_calls(leader, replicas));
+        replicas.iter().any(|follower| self.measurements.is_one_way(node, *follower))
+            && new.zip(present).is_some_and(|(new, present)| stands_out(present, new))
+    }
+
+    /// Like [`latency`](Self::latency), by the leader's calls alone. A follower that cannot call out still serves it.
+    fn latency_by_own_calls(&self, leader: NodeId, replicas: &[NodeId]) -> Option<Duration> {
+        let round_trip =
+            |follower| self.measurements.seen(leader, follower).map(shortest_us).map(Duration::from_micros);
+        self.latency_over(leader, replicas, round_trip)
     }
 
     /// Returns the latency of a check if `leader` leads `replicas`.

@@ -16,6 +16,8 @@ struct Model {
     cpu: Vec<CpuUse>,
     /// The sender and the receiver of a bulk transfer.
     transfer: Option<(usize, usize)>,
+    /// The node that cannot call out.
+    mute: Option<usize>,
     now: Instant,
 }
 
@@ -31,6 +33,7 @@ impl Model {
             rounds: vec![Round::default(); count as usize],
             cpu: vec![CpuUse { used_percent: 1, quota_percent: None, is_saturated: false }; count as usize],
             transfer: None,
+            mute: None,
             now: Instant::now(),
         };
         model.run(6, |_, _| Some(1));
@@ -49,7 +52,8 @@ impl Model {
                     let (peer, sent) = (NodeId(to as u64), self.nodes[to].observations().clone());
                     // The receiver's probes take a connection of their own.
                     let is_receiver = self.transfer == Some((to, from));
-                    match if is_receiver { Some(1) } else { round_trip([from.min(to), from.max(to)], round) } {
+                    let took = if is_receiver { Some(1) } else { round_trip([from.min(to), from.max(to)], round) };
+                    match took.filter(|_| self.mute != Some(from)) {
                         Some(took) => self.nodes[from].record_response(peer, ms(took), Some(sent), self.now),
                         None => self.nodes[from].record_lost_probe(peer),
                     }
@@ -254,6 +258,17 @@ async fn distant_node_gets_no_leadership_although_a_dead_node_hides_its_symptom(
     model.run(30, |link, round| if link[1] == 3 { None } else { first_is_far(link, round) });
     assert_eq!(model.codes()[0], "");
     assert_eq!(model.successors(1, &[0, 1, 2]), [(2, Equal), (0, Worse)]);
+}
+
+#[tokio::test]
+async fn distant_leader_gives_way_to_the_node_beside_a_follower_that_cannot_call_out() {
+    let mut model = Model::new(3);
+    model.mute = Some(1);
+    model.run(9, |_, _| Some(1));
+    assert_eq!(model.successors(0, &[0, 1, 2]), [(2, Equal), (1, Worse)]);
+    model.run(9, first_is_far);
+    assert!(model.successors(0, &[0, 1, 2]).contains(&(2, Needed)));
+    assert!(model.successors(2, &[0, 1, 2]).iter().all(|(_, verdict)| *verdict == Worse));
 }
 
 #[tokio::test]
