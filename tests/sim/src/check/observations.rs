@@ -127,6 +127,8 @@ pub struct Observations {
     pub origin: Option<Origin>,
     /// The simulated time at which the operator first began to remove a node.
     pub first_removal_at: Option<i64>,
+    /// The node whose removal was last refused because another has too little memory, until the operator acts on that.
+    pub removal_without_memory: Option<NodeId>,
     /// The progress of the flood of reservations.
     pub flood: HandleFlood,
     /// The overrides that a node reported as set.

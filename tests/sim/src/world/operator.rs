@@ -48,7 +48,7 @@ pub(super) enum OperatorTask {
     Add(MachineId),
     /// Removes this node, which runs on this machine.
     Remove(MachineId, NodeId),
-    /// Cancels this node's removal, because another node that could have taken its replicas was lost.
+    /// Cancels this node's removal, because another node that could have taken its replicas was lost, or has no room.
     CancelRemoval(MachineId, NodeId),
     /// Replaces this node, whose disk was lost, with a new node on this machine.
     Replace(NodeId, MachineId),
@@ -126,10 +126,16 @@ impl World {
         let Some(&machine_id) = up.choose(&mut self.random) else { return };
         let Some(node) = self.shared.nodes.get(machine_id) else { return };
         let (coverage, trace) = (self.shared.coverage.clone(), self.shared.trace.clone());
+        let observer = self.shared.observer.clone();
         self.machines[machine_id].spawn(async move {
-            match call_admin(node, request).await {
-                Ok(()) => counts.into_iter().for_each(|fault| coverage.count(fault)),
-                Err(status) => trace.line(format_args!("operator request rejected: {}", status.message())),
+            let Err(status) = call_admin(node, request).await else {
+                return counts.into_iter().for_each(|fault| coverage.count(fault));
+            };
+            trace.line(format_args!("operator request rejected: {}", status.message()));
+            if let Request::Remove(removal) = request
+                && status.message().contains("too little memory")
+            {
+                observer.observations().removal_without_memory = Some(NodeId(removal.node));
             }
         });
     }
@@ -279,9 +285,11 @@ impl World {
             state.members().any(|node| node.address == address(machine_id))
                 && self.shared.nodes.get(machine_id).is_some()
         };
+        // The only running nodes may be so far behind that they have not heard of a node yet.
+        let is_removed = |node: &NodeId| !state.nodes.contains_key(node) && state.last_node >= *node;
         let done = match &task {
             OperatorTask::Add(machine_id) => is_member(*machine_id).then_some(Fault::NodeAdded),
-            OperatorTask::Remove(_, node) | OperatorTask::CancelRemoval(_, node) if !state.nodes.contains_key(node) => {
+            OperatorTask::Remove(_, node) | OperatorTask::CancelRemoval(_, node) if is_removed(node) => {
                 Some(Fault::NodeRemoved)
             }
             OperatorTask::CancelRemoval(_, node)
@@ -292,7 +300,7 @@ impl World {
             }
             OperatorTask::Remove(..) | OperatorTask::CancelRemoval(..) => None,
             OperatorTask::Replace(lost, replacement) => {
-                (!state.nodes.contains_key(lost) && is_member(*replacement)).then_some(Fault::NodeReplaced)
+                (is_removed(lost) && is_member(*replacement)).then_some(Fault::NodeReplaced)
             }
             OperatorTask::Restart(left, _) => left.is_empty().then_some(Fault::AllRestarted),
         };
@@ -322,8 +330,14 @@ impl World {
     /// Sends the next request that `task` needs, if one is due, and returns the updated task.
     fn advance_task(&mut self, task: OperatorTask, state: &ControlState) -> OperatorTask {
         let is_due = self.now >= self.last_request_at + RETRY_INTERVAL_US;
+        // Only in these runs can memory be a reason against a removal. One that waits names its reason if it is repeated.
+        let has_little_memory = self.plan.state_bytes().is_some();
+        let without_memory = self.shared.observer.observations().removal_without_memory.take();
         let request = match &task {
-            OperatorTask::Remove(_, node) if is_full_member(state, *node) => {
+            OperatorTask::Remove(machine_id, node) if has_little_memory && without_memory == Some(*node) => {
+                return OperatorTask::CancelRemoval(*machine_id, *node);
+            }
+            OperatorTask::Remove(_, node) if has_little_memory || is_full_member(state, *node) => {
                 Request::Remove(v1::NodeRemoveRequest { node: node.0, ..Default::default() })
             }
             OperatorTask::CancelRemoval(_, node) if !is_full_member(state, *node) => {
