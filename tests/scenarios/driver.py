@@ -73,19 +73,32 @@ def serve_wsgi(client: quorate.Client, call: Json) -> Json:
 
 
 async def serve_asgi(client: quorate.Client, call: Json) -> Json:
+    """Acts as a server that reports a hang-up and then cancels the request. A cancellation alone is a timeout."""
     answer: Json = {}
+    has_left = asyncio.Event()
 
     async def handle(_: asgi.Scope, __: asgi.Receive, send: asgi.Send) -> None:
         report(call, is_served=True)
         await asyncio.sleep(call.get("work_ms", 0) / 1000)
         await send({"type": "http.response.start", "status": conclude(call)})
+        await send({"type": "http.response.body"})
+
+    async def receive() -> asgi.Message:
+        await has_left.wait()
+        return {"type": "http.disconnect"}
 
     async def send(message: asgi.Message) -> None:
         if message["type"] == "http.response.start":
             retry_after = dict(message["headers"]).get(b"retry-after")
             answer.update(status=message["status"], retry_after=retry_after and retry_after.decode())
 
-    await asgi.RateLimitMiddleware(handle, client, **settings(call))({"type": "http"}, asyncio.Future, send)
+    middleware = asgi.RateLimitMiddleware(handle, client, **settings(call))
+    request = asyncio.create_task(middleware({"type": "http"}, receive, send))
+    try:
+        await asyncio.shield(request)
+    finally:
+        has_left.set()
+        request.cancel()
     return answer
 
 
