@@ -65,8 +65,10 @@ impl ShardVersion {
     pub const BOUNDED_STEPS: ShardVersion = ShardVersion(7);
     /// The first version in which a key's boundary of void charges outlasts those from before its policy's capacity was lowered.
     pub(crate) const LOWERED_CAPACITIES: ShardVersion = ShardVersion(7);
+    /// The first version in which a key with its policy's anchor keeps its refunds when its plan starts or stops naming the policy.
+    pub(crate) const EQUAL_ANCHORS: ShardVersion = ShardVersion(8);
     /// The newest version that this build supports.
-    pub const NEWEST: ShardVersion = ShardVersion(7);
+    pub const NEWEST: ShardVersion = ShardVersion(8);
 
     /// Returns the newest version that this build may give a shard in a cluster at `cluster_version`.
     pub fn for_cluster(cluster_version: u32) -> ShardVersion {

@@ -44,6 +44,8 @@ pub struct Key {
     epoch: u64,
     /// The number of changes of the effective rule.
     changes: u64,
+    /// The number of times that the key has joined a plan with a full token bucket.
+    full_joins: u64,
     /// The epoch that began with the last erasure.
     first_epoch: u64,
     /// The end and the total of each ended window that had usage, if they are kept.
@@ -70,6 +72,7 @@ impl Key {
             blocked_until,
             epoch: 0,
             changes: 0,
+            full_joins: 0,
             first_epoch: 0,
             totals,
             forfeited: None,
@@ -212,6 +215,11 @@ impl Key {
     /// Returns the key's plan, even if that does not name the policy.
     pub(crate) fn plan(&self) -> Option<&str> {
         Some(&self.assignment.as_ref()?.plan)
+    }
+
+    /// Returns whether the key has an anchor of its own, even if its plan does not name the policy.
+    pub(crate) fn has_anchor(&self) -> bool {
+        self.assignment.as_ref().is_some_and(|it| it.anchor.is_some())
     }
 
     /// Returns the override in force.
@@ -380,6 +388,11 @@ impl Key {
         self.changes
     }
 
+    /// Returns how often the key has joined a plan with a full token bucket.
+    pub(crate) fn full_joins(&self) -> u64 {
+        self.full_joins
+    }
+
     /// Returns whether the key has the same usage as `other`.
     pub fn has_usage_of(&self, other: &Key) -> bool {
         self.usage == other.usage || (self.usage.is_new() && other.usage.is_new())
@@ -470,6 +483,8 @@ impl Key {
     /// Replaces or removes the key's assignment, with `top_up` as for an override.
     pub fn assign(&mut self, assignment: Option<Assignment>, policy: &PolicyDef, top_up: bool) {
         let (before, planned) = (self.rule(), Key::planned(assignment.as_ref(), policy));
+        let is_full = matches!(before, Rule::TokenBucket { .. }) && self.usage.is_new();
+        self.full_joins += u64::from(is_full && assignment.is_some() && assignment != self.assignment);
         self.change(|key| (key.assignment, key.planned) = (assignment, planned));
         if top_up {
             self.top_up(before);

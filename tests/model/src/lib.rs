@@ -23,6 +23,7 @@
 //! [`history`] runs random events through a shard and the model and compares them, with choices from [`random`] and the
 //! shard wrapped by [`subject`]. [`log_generator`] generates random shard logs for tests that need no model.
 
+mod anchors_log;
 mod billing_log;
 mod buckets;
 mod calendar;
@@ -44,6 +45,7 @@ mod subscriber;
 mod wallet;
 mod windows;
 
+pub use anchors_log::anchors_log;
 pub use billing_log::billing_log;
 pub use calendar::{Calendar, ZONES};
 pub use charge::Charge;

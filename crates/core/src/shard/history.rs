@@ -7,13 +7,13 @@ use super::billing::member::Member;
 use super::billing::plan_codec::put_plan_history;
 use super::forfeit::default_state::DefaultState;
 use super::forfeit::generation::{NO_FORFEIT, PastGeneration};
-use super::forfeit::plan_history::{PlanHistory, anchored};
+use super::forfeit::plan_history::{PlanHistory, anchored, anchored_at};
 use crate::codec::options::put_past_options;
 use crate::codec::state::put_state;
 use crate::digest::{Hash, Part};
 use crate::ids::{PolicyId, Position};
 use crate::limit::{ForfeitedFraction, State};
-use crate::policy::{Anchor, Assignment, PolicyDef, Portion};
+use crate::policy::{Anchor, Assignment, Calendar, PolicyDef, Portion};
 use crate::units::Stamp;
 use crate::version::ShardVersion;
 
@@ -128,9 +128,9 @@ impl PolicyHistory {
         !policy.plans.is_empty() || !self.plans.is_empty() || self.past.iter().any(|past| !past.policy.plans.is_empty())
     }
 
-    /// Returns the log position before which the charges of a key with an assignment are void.
-    pub(super) fn void_before_of(&self, member: &Member) -> Position {
-        let of_plan = self.void_before_for(&member.assignment);
+    /// Returns the log position before which the charges of a key with an assignment are void, if `policy` is the current one.
+    pub(super) fn void_before_of(&self, policy: &PolicyDef, member: &Member) -> Position {
+        let of_plan = self.void_before_for(policy, &member.assignment);
         match self.plans.planned_since {
             Some(since) if member.void_before <= since => of_plan,
             _ => of_plan.max(member.void_before),
@@ -138,13 +138,15 @@ impl PolicyHistory {
     }
 
     /// Returns the log position before which the charges of the keys with this plan and anchor are void.
-    fn void_before_for(&self, key: &Assignment) -> Position {
+    fn void_before_for(&self, policy: &PolicyDef, key: &Assignment) -> Position {
         let boundaries = &self.plans.void_before;
         let of_plan = boundaries.get(&key.plan).copied().unwrap_or(self.void_before);
         if key.anchor.is_none() || boundaries.is_empty() {
             return of_plan;
         }
-        boundaries.get(&*anchored(&key.plan)).copied().unwrap_or(of_plan)
+        let local = policy.algorithm.clone().anchored(key.anchor).calendar().and_then(Calendar::anchor);
+        let of_anchor = local.and_then(|anchor| boundaries.get(&*anchored_at(&key.plan, anchor)));
+        of_anchor.or_else(|| boundaries.get(&*anchored(&key.plan))).copied().unwrap_or(of_plan)
     }
 
     /// Replaces the policy `before` by `after`, at `position` and time `t`. `plans` are those that have keys. Returns
@@ -175,7 +177,7 @@ impl PolicyHistory {
         let mut plans = plans.peekable();
         self.plans.planned_since = if affects_keys && plans.peek().is_some() { planned_since } else { None };
         let has_same_pace = |key: &Assignment| before.algorithm_for(key).has_same_pace(&after.algorithm_for(key));
-        let boundary = |key: &Assignment| if has_same_pace(key) { self.void_before_for(key) } else { position };
+        let boundary = |key: &Assignment| if has_same_pace(key) { self.void_before_for(before, key) } else { position };
         let mut boundaries = BTreeMap::new();
         for plan in plans {
             let key = Assignment::new("", Arc::clone(plan));
@@ -190,9 +192,22 @@ impl PolicyHistory {
             let name: Arc<str> = anchored(plan).into();
             if moves_anchors && version >= ShardVersion::SUBSCRIPTIONS {
                 boundaries.insert(name, position);
+                // A key keeps its windows if its anchor is the one that it has without its plan.
+                let unplanned = if before.plan(plan).is_some() { new } else { old };
+                if version >= ShardVersion::EQUAL_ANCHORS
+                    && let Some(anchor) = unplanned.calendar().and_then(Calendar::anchor)
+                {
+                    boundaries.insert(anchored_at(plan, anchor).into(), boundary(&key.with_anchor(Some(anchor))));
+                }
             } else if version >= ShardVersion::ANCHORED_REFUNDS {
                 // A key's anchor replaces that of its plan and policy, so any anchor shows whether such keys are affected.
-                let of_anchored = boundary(&key.with_anchor(Anchor::new(0, false)));
+                let of_anchored = if has_same_pace(&key.with_anchor(Anchor::new(0, false))) {
+                    boundaries.extend(self.plans.void_before_by_anchor(plan));
+                    let earlier = &self.plans.void_before;
+                    earlier.get(&name).or(earlier.get(plan)).copied().unwrap_or(self.void_before)
+                } else {
+                    position
+                };
                 if of_anchored != of_plan {
                     boundaries.insert(name, of_anchored);
                 }

@@ -241,7 +241,7 @@ impl InstalledPolicies {
     /// Returns the log position before which a key's charges are void, unless its state has a boundary of its own.
     pub(crate) fn void_before(&self, at: usize, member: Option<&Member>) -> Position {
         let history = &self.histories[at];
-        member.map_or(history.void_before, |member| history.void_before_of(member))
+        member.map_or(history.void_before, |member| history.void_before_of(self.policy(at), member))
     }
 
     /// Returns the limit under which a key's state changes to or from the policy's present numbers.

@@ -109,6 +109,40 @@ fn plan_that_starts_to_name_a_calendar_voids_the_charges_of_its_anchored_keys() 
 }
 
 #[test]
+fn key_with_the_anchor_of_its_policy_keeps_its_refunds_when_its_plan_joins_or_leaves() {
+    let file = |limit: u32, named: &str| {
+        format!(
+            "plan = [{{ name = 'pro', limits.{named} = {{}} }}]
+            policy = [
+                {{ name = 'p', algorithm = 'fixed_window', limit = {limit}, calendar = 'day', timezone = 'Etc/GMT-2', anchor = '1970-01-01T00:00:00' }},
+                {{ name = 'q', {WINDOW} }},
+            ]"
+        )
+    };
+    // The policy's anchor as a local time and as an instant, and another one.
+    let anchors = ["1970-01-01T00:00:00", "1969-12-31T22:00:00Z", "1970-01-01T00:00:00Z"];
+    // Below version 8, a replica must decide as the released ones do.
+    for (version, undone) in [(ShardVersion::NEWEST, [1, 1, 0]), (ShardVersion::for_cluster(7), [0, 0, 0])] {
+        for (before, after) in [("p", "q"), ("q", "p")] {
+            let mut fixture = Fixture::at(version, &[WINDOW]);
+            install(&mut fixture, &file(10, before));
+            let grants = [0, 1, 2].map(|key| {
+                let assignment = Assignment::new(key_text(key), "pro").with_anchor(Some(anchors[key].parse().unwrap()));
+                fixture.operate(assign(key, Some(assignment), false));
+                (key, named(&mut fixture, key, ShardCommand::Check(check(key, 1))).receipt)
+            });
+            install(&mut fixture, &file(10, after));
+            install(&mut fixture, &file(20, after));
+            let refunded = grants.map(|(key, grant)| {
+                let charges = [Charge { policy: POLICY, key: fingerprint(0, key), cost: Cost::ONE, mark: None }].into();
+                fixture.operate(ShardCommand::Refund { receipt: grant.position(), at: grant.stamp, charges })
+            });
+            assert_eq!(refunded, undone.map(Answer::Undone), "{version}, from {before}");
+        }
+    }
+}
+
+#[test]
 fn new_anchor_of_a_plan_voids_no_charge_of_a_key_that_has_its_own() {
     let policies = |hour: u32| {
         format!(
@@ -320,6 +354,25 @@ fn first_plan_of_a_policy_keeps_the_refunds_from_before_an_assignment() {
             assert_eq!(refund(&mut fixture, receipt, 4), Answer::Undone(undone), "{version:?}");
         }
     }
+}
+
+#[test]
+fn refund_returns_nothing_once_a_lowered_bucket_was_full_and_has_joined_an_edited_plan() {
+    let file = |capacity: u32, refill: &str| {
+        format!(
+            "policy = [{{ name = 'p', algorithm = 'token_bucket', capacity = {capacity}, refill = '1/d' }}]
+            plan = [{{ name = 'pro', limits.p.refill = '{refill}' }}]"
+        )
+    };
+    let mut fixture = with_policies(&file(100, "1/h"));
+    join(&mut fixture, 1, "pro");
+    let receipt = named(&mut fixture, 0, ShardCommand::Check(check(0, 50))).receipt;
+    install(&mut fixture, &file(10, "1/d"));
+    // This drops the key, whose bucket is now full.
+    fixture.operate(ShardCommand::Adjust { policy: POLICY, key: fingerprint(0, 0), units: 0, window: None });
+    join(&mut fixture, 0, "pro");
+    assert!(decision(charge(&mut fixture, 0, 10)).allowed);
+    assert_eq!(refund(&mut fixture, receipt, 50), Answer::Undone(0));
 }
 
 #[test]

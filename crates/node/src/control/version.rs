@@ -12,7 +12,7 @@ use super::topology::{MembershipState, NodeInfo};
 use crate::caps;
 
 /// The newest cluster version that this build supports.
-pub const COMMANDS_VERSION: u32 = 7;
+pub const COMMANDS_VERSION: u32 = 8;
 
 /// The highest version that a cluster reaches by itself, which is that of release 0.1.0. Each later version ends the
 /// rollback to a release, so only an operator raises it.

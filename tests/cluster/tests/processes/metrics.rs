@@ -69,7 +69,7 @@ async fn node_reports_decisions_per_policy() {
         "quorate_decisions_total{policy=\"yearly\",outcome=\"allowed\"} 1",
         "quorate_decisions_total{policy=\"yearly\",outcome=\"denied\"} 2",
         "quorate_decisions_total{policy=\"short-lived\",outcome=\"allowed\"} 1",
-        "quorate_cluster_version 7",
+        "quorate_cluster_version 8",
         "quorate_old_clients 0",
         "quorate_control_is_leader 1",
         "quorate_shard_is_leader{shard=\"1\"} 1",

@@ -63,5 +63,5 @@ async fn version_flag_and_log_show_the_supported_cluster_version() {
     let starting =
         || async { cluster.log(0).lines().find(|line| line.contains("starting listen=")).map(str::to_owned) };
     let line = until("the node logs its start", starting).await;
-    assert!(line.ends_with(" supported_cluster_version=7"), "{line}");
+    assert!(line.ends_with(" supported_cluster_version=8"), "{line}");
 }

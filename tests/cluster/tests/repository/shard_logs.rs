@@ -30,6 +30,7 @@ const LOTS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/lot
 const ROLLBACKS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/rollbacks.tar.gz");
 const HOLDERS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/holders.tar.gz");
 const LOWERED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/lowered.tar.gz");
+const ANCHORS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/anchors.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 const DAY_US: i64 = 86_400_000_000;
 
@@ -769,4 +770,22 @@ fn snapshot_in_the_lowered_fixture_keeps_a_forgotten_charge_void_after_an_overri
 #[ignore = "writes tests/fixtures/lowered.tar.gz"]
 fn write_lowered_fixture() {
     write(LOWERED_FIXTURE, &quorate_law::lowered_log().0);
+}
+
+#[test]
+fn snapshot_in_the_anchors_fixture_keeps_the_refund_of_the_key_with_the_anchor_of_its_policy() {
+    let (_, mut restored) = verified(ANCHORS_FIXTURE);
+    let answers = [(0, 4, 8), (1, 6, 9)].map(|(key, charged, index)| {
+        let charge = Charge { policy: PolicyId(1), key: subject::fingerprint(0, key), cost: Cost::ONE, mark: None };
+        let receipt = Position { index: Index(charged), place: 0 };
+        let refund = ShardCommand::Refund { receipt, at: Stamp(0), charges: [charge].into() };
+        restored.apply_command(Term(1), Index(index), Stamp(0), &refund).answer
+    });
+    assert_eq!(answers, [Answer::Undone(1), Answer::Undone(0)]);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/anchors.tar.gz"]
+fn write_anchors_fixture() {
+    write(ANCHORS_FIXTURE, &quorate_law::anchors_log().0);
 }

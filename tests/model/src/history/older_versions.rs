@@ -1,4 +1,5 @@
-//! The corrections that shard versions below 6 can get wrong, as `CHANGELOG.md` lists them.
+//! The corrections that released shard versions can get wrong, as `CHANGELOG.md` lists them, and the one that
+//! `docs/semantics.md` leaves open.
 //!
 //! Those versions must keep their results, because their replicas may run a released build. Each fault misjudges whether a
 //! charge is void, in one direction. Whether it shows depends on what the shard has stored or swept, which the model does not
@@ -17,6 +18,10 @@ use crate::subject::{Subject, Undo};
 pub(super) struct Exposure {
     /// The key's [number of changes](Key::changes) at the charge.
     changes: u64,
+    /// Likewise its [`full_joins`](Key::full_joins).
+    full_joins: u64,
+    /// Whether, below version 8, the key's plan has started or stopped naming a policy that has the key's own anchor.
+    has_equal_anchor: bool,
     /// Whether the key has got another assignment while the policy had no plan.
     pub(super) precedes_assignment: bool,
     /// Whether an adjustment has given a part of the key's usage back.
@@ -29,7 +34,7 @@ pub(super) struct Exposure {
 
 impl Exposure {
     pub(super) fn new(key: &Key) -> Exposure {
-        Exposure { changes: key.changes(), ..Exposure::default() }
+        Exposure { changes: key.changes(), full_joins: key.full_joins(), ..Exposure::default() }
     }
 }
 
@@ -67,14 +72,18 @@ impl History {
 
     fn is_exposed(&self, open: &OpenCharge) -> bool {
         let key = &self.keys[open.policy][open.key];
-        if self.version >= ShardVersion::CREDITS || !self.has_operations || key.holds(&open.model) {
+        if !self.has_operations || key.holds(&open.model) {
             return false;
         }
+        let is_below_6 = self.version < ShardVersion::CREDITS;
         if !key.is_void(&open.model) {
-            return open.exposure.may_become_void;
+            // The bucket has been full since, so the key lacks nothing because of the charge.
+            let is_replenished = open.is_limit_lowered && key.full_joins() > open.exposure.full_joins;
+            return is_replenished || open.exposure.has_equal_anchor || (is_below_6 && open.exposure.may_become_void);
         }
         let exceeds_bucket = matches!(key.rule(), Rule::TokenBucket { capacity, .. } if open.cost.get() > capacity);
-        open.exposure.may_stay_refundable || (exceeds_bucket && key.changes() >= open.exposure.changes + 2)
+        is_below_6
+            && (open.exposure.may_stay_refundable || (exceeds_bucket && key.changes() >= open.exposure.changes + 2))
     }
 
     /// Returns the exposures of a key's open charges.
@@ -101,21 +110,25 @@ impl History {
         let own = model.overridden().filter(|it| it.window.is_some() || it.anchor.is_some());
         let own = own.map(|value| (policy, value.clone()));
         let is_calendar = matches!(before, Rule::Calendar { .. });
+        let toggles_plan = old_plan.is_some() != new_plan.is_some();
 
         if !before.preserves_charges_under(&model.rule()) {
             self.overrides_without_boundary.extend(own);
-            let only_toggles_anchor = is_calendar && !voids_others && old_plan.is_some() != new_plan.is_some();
+            let only_toggles_anchor = is_calendar && !voids_others && toggles_plan;
             if only_toggles_anchor && self.version < ShardVersion::SUBSCRIPTIONS {
                 self.exposures(policy, key).for_each(|it| it.may_stay_refundable = true);
             }
             return;
         }
+        let is_affected = (ShardVersion::SUBSCRIPTIONS..ShardVersion::for_cluster(8)).contains(&self.version);
+        let has_equal_anchor = is_affected && is_calendar && toggles_plan && own.is_none() && model.has_anchor();
         let shares_boundary = match own {
             Some(own) => self.overrides_without_boundary.contains(&own),
             None => is_calendar && model.assignment().is_some_and(|it| it.anchor.is_some()),
         };
         let gains_plans = old.plans.is_empty() && !new.plans.is_empty() && unanchored.is_some();
         for it in self.exposures(policy, key) {
+            it.has_equal_anchor |= has_equal_anchor;
             it.may_become_void |= (shares_boundary && voids_others) || (gains_plans && it.precedes_assignment);
         }
     }

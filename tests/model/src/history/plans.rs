@@ -38,7 +38,10 @@ impl History {
             return self.edit_plan(policy, plan);
         }
         let key = self.random.up_to(KEYS as u64 - 1) as usize;
-        let anchor = self.random.one_in(2).then(|| random_anchor(&mut self.random));
+        let mut anchor = self.random.one_in(2).then(|| random_anchor(&mut self.random));
+        if self.random.one_in(4) {
+            anchor = self.policies.iter().find_map(|policy| policy.algorithm.calendar()?.anchor()).or(anchor);
+        }
         let assignment = (!self.random.one_in(4)).then(|| Assignment::new(key_text(key), plan).with_anchor(anchor));
         let top_up = self.random.one_in(2);
         let mut change = assignment.map_or_else(|| PlanChange::unassign(key_text(key)), PlanChange::assign);

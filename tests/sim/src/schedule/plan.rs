@@ -178,8 +178,8 @@ impl Plan {
                     | Theme::SplitRaces
                     | Theme::FullSplits
             );
-        // Odd seeds start on one of the five previous releases, and their first rolling restart is an upgrade.
-        let release = COMMANDS_VERSION - [0, 5, 0, 4, 0, 3, 0, 2, 0, 5, 0, 4, 0, 1, 0, 1][(options.seed % 16) as usize];
+        // Odd seeds start on one of the six previous releases, and their first rolling restart is an upgrade.
+        let release = COMMANDS_VERSION - [0, 6, 0, 5, 0, 4, 0, 3, 0, 6, 0, 5, 0, 2, 0, 1][(options.seed % 16) as usize];
         let has_short_queue =
             random.random_range(0..3) == 0 && !large && !matches!(theme, Theme::Floods | Theme::Service);
         let plan = Plan {

@@ -5,12 +5,13 @@
 //! forfeits, and the changes after them, are kept until every such key has recovered, and replayed for a key on demand.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use super::generation::{PastGeneration, catch_up};
 use crate::ids::Position;
 use crate::limit::{EffectiveLimit, State};
-use crate::policy::{AlgorithmDef, Assignment, PolicyDef};
+use crate::policy::{AlgorithmDef, Anchor, Assignment, PolicyDef};
 use crate::units::Stamp;
 use crate::version::ShardVersion;
 
@@ -24,10 +25,16 @@ pub(in crate::shard) fn anchored(plan: &str) -> String {
     format!("{plan} anchored")
 }
 
+/// Returns the name of those keys of `plan` whose anchor is the local time `anchor`. It begins with the [`anchored`] name.
+pub(in crate::shard) fn anchored_at(plan: &str, anchor: Anchor) -> String {
+    format!("{} {}", anchored(plan), anchor.seconds())
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PlanHistory {
     /// The plans whose keys have another boundary of void charges than the policy's own. The keys with an anchor
-    /// may have yet another, under the plan's [`anchored`] name.
+    /// may have yet another, under the plan's [`anchored`] name, and those with one particular anchor under its
+    /// [`anchored_at`] name.
     pub(crate) void_before: BTreeMap<Arc<str>, Position>,
     /// The position at which the policy got its first plan. A member's earlier boundary concerns only other policies.
     pub(crate) planned_since: Option<Position>,
@@ -51,6 +58,13 @@ impl PlanHistory {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.void_before.is_empty() && self.planned_since.is_none() && self.events.is_empty()
+    }
+
+    /// Returns the boundary under an [`anchored_at`] name of `plan`, with that name. A plan has at most one.
+    pub(in crate::shard) fn void_before_by_anchor(&self, plan: &str) -> Option<(Arc<str>, Position)> {
+        let name = anchored(plan);
+        let (next, position) = self.void_before.range::<str, _>((Bound::Excluded(&*name), Bound::Unbounded)).next()?;
+        next.starts_with(&name).then(|| (Arc::clone(next), *position))
     }
 
     /// Returns whether there is no space for an event at `t`.

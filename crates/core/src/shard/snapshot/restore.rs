@@ -16,7 +16,7 @@ use super::sections::{
 };
 use super::sections::{
     ATTEMPTS, CORRECTIONS, CREDIT_OPTIONS, CREDIT_PAST_OPTIONS, CREDITED_KEYS, FINAL_OPTIONS, FINAL_PAST_OPTIONS, LAG,
-    LOWERED_CAPACITIES, MEMBER_SWEEP, ORDERED_KEYS, SCOPED_TIMELINES, TIMELINES, VERSION_6, VERSION_7,
+    LOWERED_CAPACITIES, MEMBER_SWEEP, ORDERED_KEYS, SCOPED_TIMELINES, TIMELINES, VERSION_6, VERSION_7, VERSION_8,
 };
 use super::{escrow, idempotency, lineage, plans};
 use crate::codec::entry::get_lag;
@@ -67,7 +67,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=ORDERED_KEYS).contains(&section) {
+        if (HEAD..=VERSION_8).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -92,6 +92,7 @@ impl Restorer {
                     | LAG
                     | CREDIT_OPTIONS
                     | VERSION_7
+                    | VERSION_8
             );
             self.next_section = section + u32::from(is_single);
         }
@@ -137,7 +138,7 @@ impl Restorer {
                     }
                 }
             }
-            VERSION | LATER_VERSION | FINAL_VERSION | VERSION_6 | VERSION_7 => {
+            VERSION | LATER_VERSION | FINAL_VERSION | VERSION_6 | VERSION_7 | VERSION_8 => {
                 let number = from.uint()?;
                 shard.set_version(ShardVersion::from_stored(number).ok_or(DecodeError::Version(number))?);
             }

@@ -65,6 +65,7 @@ pub(super) const VERSION_7: u32 = 43;
 pub(super) const ATTEMPTS: u32 = 44;
 pub(super) const ORDERED_KEYS: u32 = 45;
 pub(super) const LOWERED_CAPACITIES: u32 = 46;
+pub(super) const VERSION_8: u32 = 47;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {
