@@ -46,6 +46,8 @@ pub struct Key {
     changes: u64,
     /// The number of times that the key has joined a plan with a full token bucket.
     full_joins: u64,
+    /// The number of times that the key has lost its plan.
+    lost_plans: u64,
     /// The epoch that began with the last erasure.
     first_epoch: u64,
     /// The end and the total of each ended window that had usage, if they are kept.
@@ -73,6 +75,7 @@ impl Key {
             epoch: 0,
             changes: 0,
             full_joins: 0,
+            lost_plans: 0,
             first_epoch: 0,
             totals,
             forfeited: None,
@@ -393,6 +396,11 @@ impl Key {
         self.full_joins
     }
 
+    /// Returns how often the key has lost its plan.
+    pub(crate) fn lost_plans(&self) -> u64 {
+        self.lost_plans
+    }
+
     /// Returns whether the key has the same usage as `other`.
     pub fn has_usage_of(&self, other: &Key) -> bool {
         self.usage == other.usage || (self.usage.is_new() && other.usage.is_new())
@@ -485,6 +493,7 @@ impl Key {
         let (before, planned) = (self.rule(), Key::planned(assignment.as_ref(), policy));
         let is_full = matches!(before, Rule::TokenBucket { .. }) && self.usage.is_new();
         self.full_joins += u64::from(is_full && assignment.is_some() && assignment != self.assignment);
+        self.lost_plans += u64::from(assignment.is_none() && self.assignment.is_some());
         self.change(|key| (key.assignment, key.planned) = (assignment, planned));
         if top_up {
             self.top_up(before);

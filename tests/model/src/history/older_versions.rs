@@ -1,5 +1,5 @@
-//! The corrections that released shard versions can get wrong, as `CHANGELOG.md` lists them, and the one that
-//! `docs/semantics.md` leaves open.
+//! The corrections that released shard versions can get wrong, as `CHANGELOG.md` lists them, and those that
+//! `docs/semantics.md` leaves open after a bucket's capacity was lowered.
 //!
 //! Those versions must keep their results, because their replicas may run a released build. Each fault misjudges whether a
 //! charge is void, in one direction. Whether it shows depends on what the shard has stored or swept, which the model does not
@@ -18,15 +18,16 @@ use crate::subject::{Subject, Undo};
 pub(super) struct Exposure {
     /// The key's [number of changes](Key::changes) at the charge.
     changes: u64,
-    /// Likewise its [`full_joins`](Key::full_joins).
+    /// Likewise its [`full_joins`](Key::full_joins) and [`lost_plans`](Key::lost_plans).
     full_joins: u64,
+    lost_plans: u64,
     /// Whether, below version 8, the key's plan has started or stopped naming a policy that has the key's own anchor.
     has_equal_anchor: bool,
     /// Whether the key has got another assignment while the policy had no plan.
     pub(super) precedes_assignment: bool,
     /// Whether an adjustment has given a part of the key's usage back.
     pub(super) is_adjusted: bool,
-    /// Whether the correction of another charge has then changed the usage.
+    /// Whether the correction of another charge has changed the usage after such an adjustment, which either charge may precede.
     is_hidden: bool,
     may_become_void: bool,
     may_stay_refundable: bool,
@@ -34,7 +35,12 @@ pub(super) struct Exposure {
 
 impl Exposure {
     pub(super) fn new(key: &Key) -> Exposure {
-        Exposure { changes: key.changes(), full_joins: key.full_joins(), ..Exposure::default() }
+        Exposure {
+            changes: key.changes(),
+            full_joins: key.full_joins(),
+            lost_plans: key.lost_plans(),
+            ..Exposure::default()
+        }
     }
 }
 
@@ -65,7 +71,8 @@ impl History {
         }
         tally.exposed += u64::from(is_exposed);
         if changed {
-            self.exposures(open.policy, open.key).for_each(|it| it.is_hidden |= it.is_adjusted);
+            self.exposures(open.policy, open.key)
+                .for_each(|it| it.is_hidden |= it.is_adjusted || open.exposure.is_adjusted);
         }
         changed
     }
@@ -82,6 +89,9 @@ impl History {
             return is_replenished || open.exposure.has_equal_anchor || (is_below_6 && open.exposure.may_become_void);
         }
         let exceeds_bucket = matches!(key.rule(), Rule::TokenBucket { capacity, .. } if open.cost.get() > capacity);
+        if exceeds_bucket && key.lost_plans() > open.exposure.lost_plans {
+            return true;
+        }
         is_below_6
             && (open.exposure.may_stay_refundable || (exceeds_bucket && key.changes() >= open.exposure.changes + 2))
     }
@@ -124,7 +134,7 @@ impl History {
         let has_equal_anchor = is_affected && is_calendar && toggles_plan && own.is_none() && model.has_anchor();
         let shares_boundary = match own {
             Some(own) => self.overrides_without_boundary.contains(&own),
-            None => is_calendar && model.assignment().is_some_and(|it| it.anchor.is_some()),
+            None => is_calendar && model.has_anchor(),
         };
         let gains_plans = old.plans.is_empty() && !new.plans.is_empty() && unanchored.is_some();
         for it in self.exposures(policy, key) {
