@@ -20,8 +20,12 @@ pub(super) fn random_anchor(random: &mut Random) -> Anchor {
 impl History {
     /// Adds plans, assignments, anchors and quarters. Call it after [`with_operations`](Self::with_operations).
     pub fn with_plans(mut self) -> Self {
-        let is_older = self.random.one_in(4);
-        self.upgrade(if is_older { ShardVersion::SHARES } else { ShardVersion::NEWEST });
+        let version = match self.random.up_to(3) {
+            0 => ShardVersion::SHARES,
+            1 => ShardVersion::for_cluster(7),
+            _ => ShardVersion::NEWEST,
+        };
+        self.upgrade(version);
         self.has_plans = true;
         for policy in 0..self.policies.len() {
             self.draw_options(policy);
