@@ -44,8 +44,10 @@ pub struct Key {
     epoch: u64,
     /// The number of changes of the effective rule.
     changes: u64,
-    /// The number of times that the key has joined a plan with a full token bucket.
-    full_joins: u64,
+    /// The number of those changes that have lowered the capacity of a token bucket.
+    lowerings: u64,
+    /// The value of `lowerings` when the key last joined a plan with a full token bucket.
+    lowerings_at_full_join: u64,
     /// The number of times that the key has lost its plan.
     lost_plans: u64,
     /// The epoch that began with the last erasure.
@@ -74,7 +76,8 @@ impl Key {
             blocked_until,
             epoch: 0,
             changes: 0,
-            full_joins: 0,
+            lowerings: 0,
+            lowerings_at_full_join: 0,
             lost_plans: 0,
             first_epoch: 0,
             totals,
@@ -356,8 +359,8 @@ impl Key {
     /// Makes the key start again as `unused`, the state of its policy's unused keys. Unlike a reset, an eviction voids
     /// no charge.
     pub fn evict(&mut self, unused: &Key) {
-        let Key { epoch, changes, first_epoch, version, .. } = *self;
-        *self = Key { epoch, changes, first_epoch, version, ..unused.clone() };
+        let Key { epoch, changes, lowerings, lost_plans, first_epoch, version, .. } = *self;
+        *self = Key { epoch, changes, lowerings, lost_plans, first_epoch, version, ..unused.clone() };
     }
 
     /// Makes the key start again as `unused`. Corrections of its earlier charges then do nothing.
@@ -391,9 +394,14 @@ impl Key {
         self.changes
     }
 
-    /// Returns how often the key has joined a plan with a full token bucket.
-    pub(crate) fn full_joins(&self) -> u64 {
-        self.full_joins
+    /// Returns how often the capacity of the key's token bucket has been lowered.
+    pub(crate) fn lowerings(&self) -> u64 {
+        self.lowerings
+    }
+
+    /// Returns the number of [lowerings](Self::lowerings) before the key last joined a plan with a full bucket.
+    pub(crate) fn lowerings_at_full_join(&self) -> u64 {
+        self.lowerings_at_full_join
     }
 
     /// Returns how often the key has lost its plan.
@@ -492,7 +500,9 @@ impl Key {
     pub fn assign(&mut self, assignment: Option<Assignment>, policy: &PolicyDef, top_up: bool) {
         let (before, planned) = (self.rule(), Key::planned(assignment.as_ref(), policy));
         let is_full = matches!(before, Rule::TokenBucket { .. }) && self.usage.is_new();
-        self.full_joins += u64::from(is_full && assignment.is_some() && assignment != self.assignment);
+        if is_full && assignment.is_some() && assignment != self.assignment {
+            self.lowerings_at_full_join = self.lowerings;
+        }
         self.lost_plans += u64::from(assignment.is_none() && self.assignment.is_some());
         self.change(|key| (key.assignment, key.planned) = (assignment, planned));
         if top_up {
@@ -567,9 +577,7 @@ impl Key {
     }
 
     fn top_up(&mut self, before: Rule) {
-        if let (Rule::TokenBucket { capacity: old, .. }, Rule::TokenBucket { capacity: new, .. }) =
-            (before, self.rule())
-        {
+        if let (Some(old), Some(new)) = (before.capacity(), self.rule().capacity()) {
             self.usage.adjust(-(new.saturating_sub(old) as i64));
         }
     }
@@ -582,6 +590,9 @@ impl Key {
         if after != before {
             self.usage = self.usage.clone().change(self.now, after);
             self.changes += 1;
+            if let (Some(old), Some(new)) = (before.capacity(), after.capacity()) {
+                self.lowerings += u64::from(new < old);
+            }
             self.epoch += u64::from(!before.preserves_charges_under(&after));
         }
         let kept = if self.version >= ShardVersion::KEY_FORFEITS { ppm_of(self.key_forfeited) } else { 0 };

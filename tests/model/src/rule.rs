@@ -80,6 +80,21 @@ impl Rule {
         }
     }
 
+    /// Returns the capacity, if this is a token bucket.
+    pub(crate) fn capacity(&self) -> Option<u64> {
+        if let Rule::TokenBucket { capacity, .. } = self { Some(*capacity) } else { None }
+    }
+
+    /// Returns whether both rules are token buckets, of which this one has the lower rate.
+    pub(crate) fn refills_slower_than(&self, other: &Rule) -> bool {
+        match (*self, *other) {
+            (Rule::TokenBucket { units: a, period: b, .. }, Rule::TokenBucket { units: c, period: d, .. }) => {
+                Time::from(a) * d < Time::from(c) * b
+            }
+            _ => false,
+        }
+    }
+
     /// Returns whether both rules have the same algorithm. Calendar and first-use windows are fixed windows.
     pub fn has_algorithm_of(&self, other: &Rule) -> bool {
         let is_fixed =

@@ -10,8 +10,8 @@
 mod checks;
 mod erasures;
 mod escrow;
+mod exceptions;
 mod floors;
-mod older_versions;
 mod operations;
 mod options;
 mod plans;
@@ -22,7 +22,7 @@ use quorate_core::{
     AlgorithmDef, Cost, Micros, Mode, Override, PolicyDef, PolicyId, Position, Revision, ShardVersion, Stamp, caps,
 };
 
-use self::older_versions::Exposure;
+use self::exceptions::Exposure;
 use crate::charge::Charge;
 use crate::key::Key;
 use crate::random::{self, KINDS, Kind, Random};
@@ -110,7 +110,7 @@ pub struct Tally {
     pub stale_syncs: u64,
     /// Erasures that removed something.
     pub erasures: u64,
-    /// Corrections in a case that a shard version below 6 can get wrong.
+    /// Corrections in a case that the manual or the changelog lists as an exception.
     pub exposed: u64,
     /// Those of them that had the wrong result.
     pub misjudged: u64,
@@ -169,7 +169,7 @@ pub struct History {
     tops_up: [bool; KEYS],
     /// The version to which the history has raised the shard.
     version: ShardVersion,
-    /// The overrides, with their policies, that have seen a new kind of window at an [older version](older_versions).
+    /// The overrides, with their policies, that have seen a new kind of window at an [older version](exceptions).
     overrides_without_boundary: Vec<(usize, Override)>,
     keys: Vec<Vec<Key>>,
     now: i64,

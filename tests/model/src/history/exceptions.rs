@@ -14,12 +14,13 @@ use crate::rule::Rule;
 use crate::subject::{Subject, Undo};
 
 /// The events since a charge that expose it to those faults.
-#[derive(Default)]
 pub(super) struct Exposure {
+    /// The key's effective rule at the charge.
+    rule: Rule,
     /// The key's [number of changes](Key::changes) at the charge.
     changes: u64,
-    /// Likewise its [`full_joins`](Key::full_joins) and [`lost_plans`](Key::lost_plans).
-    full_joins: u64,
+    /// Likewise its [`lowerings`](Key::lowerings) and [`lost_plans`](Key::lost_plans).
+    lowerings: u64,
     lost_plans: u64,
     /// Whether, below version 8, the key's plan has started or stopped naming a policy that has the key's own anchor.
     has_equal_anchor: bool,
@@ -36,10 +37,16 @@ pub(super) struct Exposure {
 impl Exposure {
     pub(super) fn new(key: &Key) -> Exposure {
         Exposure {
+            rule: key.rule(),
             changes: key.changes(),
-            full_joins: key.full_joins(),
+            lowerings: key.lowerings(),
             lost_plans: key.lost_plans(),
-            ..Exposure::default()
+            has_equal_anchor: false,
+            precedes_assignment: false,
+            is_adjusted: false,
+            is_hidden: false,
+            may_become_void: false,
+            may_stay_refundable: false,
         }
     }
 }
@@ -85,11 +92,13 @@ impl History {
         let is_below_6 = self.version < ShardVersion::CREDITS;
         if !key.is_void(&open.model) {
             // The bucket has been full since, so the key lacks nothing because of the charge.
-            let is_replenished = open.is_limit_lowered && key.full_joins() > open.exposure.full_joins;
+            let is_replenished = key.lowerings_at_full_join() > open.exposure.lowerings;
             return is_replenished || open.exposure.has_equal_anchor || (is_below_6 && open.exposure.may_become_void);
         }
-        let exceeds_bucket = matches!(key.rule(), Rule::TokenBucket { capacity, .. } if open.cost.get() > capacity);
-        if exceeds_bucket && key.lost_plans() > open.exposure.lost_plans {
+        let exceeds_bucket = key.rule().capacity().is_some_and(|capacity| open.cost.get() > capacity);
+        let has_lost_plan = key.lost_plans() > open.exposure.lost_plans;
+        let is_slower = Rule::from(&self.policies[open.policy].algorithm).refills_slower_than(&open.exposure.rule);
+        if exceeds_bucket && has_lost_plan && is_slower {
             return true;
         }
         is_below_6
