@@ -45,6 +45,11 @@ pub(crate) fn charge(fixture: &mut Fixture, key: usize, cost: u64) -> Answer {
     named(fixture, key, ShardCommand::Check(check(key, cost))).answer
 }
 
+fn refund(fixture: &mut Fixture, key: usize, receipt: Receipt, cost: u64) -> Answer {
+    let charges = [Charge { key: fingerprint(0, key), ..crate::fixture::charge(0, cost) }].into_iter().collect();
+    fixture.operate(ShardCommand::Refund { receipt: receipt.position(), at: receipt.stamp, charges })
+}
+
 pub(crate) fn join(fixture: &mut Fixture, key: usize, plan: &str) -> Answer {
     fixture.operate(assign(key, Some(Assignment::new(key_text(key), plan)), true))
 }
@@ -101,10 +106,7 @@ fn plan_that_starts_to_name_a_calendar_voids_the_charges_of_its_anchored_keys() 
     });
     install(&mut fixture, &format!("{DAILY}plan = [{{ name = 'pro', limits.p = {{}} }}]"));
     assert!(decision(charge(&mut fixture, 0, 10)).allowed);
-    let refunded = grants.map(|(key, grant)| {
-        let charge = Charge { policy: POLICY, key: fingerprint(0, key), cost: Cost::new(10).unwrap(), mark: None };
-        fixture.operate(ShardCommand::Refund { receipt: grant.position(), at: grant.stamp, charges: [charge].into() })
-    });
+    let refunded = grants.map(|(key, grant)| refund(&mut fixture, key, grant, 10));
     assert_eq!(refunded, [Answer::Undone(0), Answer::Undone(1)]);
 }
 
@@ -133,10 +135,7 @@ fn key_with_the_anchor_of_its_policy_keeps_its_refunds_when_its_plan_joins_or_le
             });
             install(&mut fixture, &file(10, after));
             install(&mut fixture, &file(20, after));
-            let refunded = grants.map(|(key, grant)| {
-                let charges = [Charge { policy: POLICY, key: fingerprint(0, key), cost: Cost::ONE, mark: None }].into();
-                fixture.operate(ShardCommand::Refund { receipt: grant.position(), at: grant.stamp, charges })
-            });
+            let refunded = grants.map(|(key, grant)| refund(&mut fixture, key, grant, 1));
             assert_eq!(refunded, undone.map(Answer::Undone), "{version}, from {before}");
         }
     }
@@ -160,10 +159,7 @@ fn new_anchor_of_a_plan_voids_no_charge_of_a_key_that_has_its_own() {
             (key, named(&mut fixture, key, ShardCommand::Check(check(key, 1))).receipt)
         });
         install(&mut fixture, &policies(11));
-        let refunded = grants.map(|(key, grant)| {
-            let charges = [Charge { policy: POLICY, key: fingerprint(0, key), cost: Cost::ONE, mark: None }].into();
-            fixture.operate(ShardCommand::Refund { receipt: grant.position(), at: grant.stamp, charges })
-        });
+        let refunded = grants.map(|(key, grant)| refund(&mut fixture, key, grant, 1));
         assert_eq!(refunded, [Answer::Undone(of_anchored), Answer::Undone(0)], "{version}");
     }
 }
@@ -331,11 +327,6 @@ fn file_changes_only_the_plans_that_it_defines() {
     assert!(problems[1].to_string().starts_with("f:5: plan \"y\": policy \"a\": "), "{}", problems[1]);
 }
 
-fn refund(fixture: &mut Fixture, receipt: Receipt, cost: u64) -> Answer {
-    let charges = [Charge { key: fingerprint(0, 0), ..crate::fixture::charge(0, cost) }].into_iter().collect();
-    fixture.operate(ShardCommand::Refund { receipt: receipt.position(), at: receipt.stamp, charges })
-}
-
 #[test]
 fn first_plan_of_a_policy_keeps_the_refunds_from_before_an_assignment() {
     let file = |limit: &str| {
@@ -351,7 +342,7 @@ fn first_plan_of_a_policy_keeps_the_refunds_from_before_an_assignment() {
         join(&mut fixture, 0, "pro");
         for (receipt, limit) in receipts.into_iter().zip([20, 30]) {
             install(&mut fixture, &file(&format!(", limits.p = {{ limit = {limit} }}")));
-            assert_eq!(refund(&mut fixture, receipt, 4), Answer::Undone(undone), "{version:?}");
+            assert_eq!(refund(&mut fixture, 0, receipt, 4), Answer::Undone(undone), "{version:?}");
         }
     }
 }
@@ -372,7 +363,7 @@ fn refund_returns_nothing_once_a_lowered_bucket_was_full_and_has_joined_an_edite
     fixture.operate(ShardCommand::Adjust { policy: POLICY, key: fingerprint(0, 0), units: 0, window: None });
     join(&mut fixture, 0, "pro");
     assert!(decision(charge(&mut fixture, 0, 10)).allowed);
-    assert_eq!(refund(&mut fixture, receipt, 50), Answer::Undone(0));
+    assert_eq!(refund(&mut fixture, 0, receipt, 50), Answer::Undone(0));
 }
 
 #[test]
@@ -393,7 +384,7 @@ fn slower_plan_voids_a_charge_from_before_a_smaller_override() {
     join(&mut fixture, 0, "free");
     fixture.now = 2 * DAY;
     assert!(decision(charge(&mut fixture, 0, 10)).allowed);
-    assert_eq!(refund(&mut fixture, receipt, 1_000_000), Answer::Undone(0));
+    assert_eq!(refund(&mut fixture, 0, receipt, 1_000_000), Answer::Undone(0));
 }
 
 #[test]
@@ -417,7 +408,7 @@ fn second_downgrade_keeps_an_old_charge_void_and_other_policies_refundable() {
         fixture.now += 2 * DAY;
         assert!(decision(charge(&mut fixture, 0, 10)).allowed);
     }
-    assert_eq!(refund(&mut fixture, receipt, 1_000_000), Answer::Undone(0));
+    assert_eq!(refund(&mut fixture, 0, receipt, 1_000_000), Answer::Undone(0));
     let charges = [Charge { policy, key, ..crate::fixture::charge(0, 3) }].into_iter().collect();
     let answer = fixture.operate(ShardCommand::Refund { receipt: monthly.position(), at: monthly.stamp, charges });
     assert_eq!(answer, Answer::Undone(1));
@@ -439,7 +430,7 @@ fn permit_that_is_renewed_long_after_a_downgrade_can_be_released() {
         let charges = vec![Charge { key: fingerprint(0, 0), ..crate::fixture::charge(0, 1) }];
         assert_eq!(fixture.operate(ShardCommand::Renew { receipt: receipt.position(), charges }), Answer::Undone(1));
     }
-    assert_eq!(refund(&mut fixture, receipt, 1), Answer::Undone(1));
+    assert_eq!(refund(&mut fixture, 0, receipt, 1), Answer::Undone(1));
 }
 
 /// Returns the FNV-1a hash of the shard's snapshot. The tests that use it expect the bytes that release 0.5.0 writes.

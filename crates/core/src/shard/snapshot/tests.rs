@@ -2,7 +2,7 @@
 
 use super::block::{BLOCK_MAX_BYTES, BlockWriter};
 use super::restore::Restorer;
-use super::sections::{FRAMES, HEAD, KEYS, POLICIES, RESETS, SESSIONS, put_head, put_policies};
+use super::sections::{FRAMES, HEAD, KEYS, LOWERED_CAPACITIES, POLICIES, RESETS, SESSIONS, put_head, put_policies};
 use crate::codec::Reader;
 use crate::codec::state::put_entry;
 use crate::ids::{PolicyId, PolicyVersion, Position, ShardId};
@@ -58,6 +58,7 @@ fn sections_out_of_order_are_rejected() {
         &[HEAD, KEYS, POLICIES],
         &[HEAD, POLICIES, POLICIES],
         &[HEAD, POLICIES, FRAMES, SESSIONS],
+        &[HEAD, POLICIES, LOWERED_CAPACITIES, FRAMES],
     ] {
         assert_eq!(inconsistency(&shard, sections), Some("sections out of order"), "{sections:?}");
     }
