@@ -25,6 +25,9 @@ mod diagnose;
 mod duration;
 pub mod endpoints;
 pub mod exit;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod global;
 pub mod human;
 mod input;

@@ -4,6 +4,8 @@
 //! cluster ─► row ─► kept files ─► read ─► ledger: the latest row of each thing, and each key's sums
 //! ```
 
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
 mod ledger;
 mod read;
 mod row;

@@ -10,6 +10,8 @@
 
 mod backup;
 mod changes;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
 mod line;
 mod prefix;
 mod report;

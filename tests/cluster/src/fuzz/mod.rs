@@ -15,7 +15,9 @@ mod apply_options;
 mod backup;
 mod batch;
 mod control;
+mod credit_log;
 mod entry;
+mod export;
 mod frame;
 mod framing;
 mod identity;
@@ -26,6 +28,7 @@ mod message;
 mod model;
 mod records;
 mod request;
+mod resets;
 mod rules;
 mod snapshot;
 mod snapshot_file;
@@ -68,7 +71,9 @@ pub const TARGETS: &[Target] = &[
     backup::TARGET,
     batch::TARGET,
     control::TARGET,
+    credit_log::TARGET,
     entry::TARGET,
+    export::TARGET,
     frame::TARGET,
     framing::TARGET,
     identity::TARGET,
@@ -76,6 +81,7 @@ pub const TARGETS: &[Target] = &[
     member::TARGET,
     message::TARGET,
     request::TARGET,
+    resets::TARGET,
     rules::TARGET,
     snapshot::TARGET,
     snapshot_file::TARGET,
