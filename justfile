@@ -238,3 +238,7 @@ outage:
 # Fuzzes the targets of a comma-separated list, or `all`; without arguments, lists the targets. See tests/fuzz/README.md.
 fuzz target="" seconds="60":
     tests/fuzz/run {{target}} {{seconds}}
+
+# Fuzzes the Node package's parser of HTTP responses.
+fuzz-js seconds="60" seed="1":
+    QUORATE_FUZZ_SECONDS={{seconds}} QUORATE_SEED={{seed}} node --test clients/node/tests/fuzz.test.js

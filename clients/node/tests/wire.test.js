@@ -72,6 +72,7 @@ test("a connection is kept only after a response with a certain end", () => {
     ["HTTP/1.1 200 OK\r\n\r\na", false],
     ["HTTP/1.1 200 OK\r\nTransfer-Encoding: identity\r\n\r\na", false],
     ["HTTP/1.1 200 OK\r\nTransfer-Encoding: identity, chunked\r\n\r\n0\r\n\r\n", true],
+    ["HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: a,\r\n close\r\n\r\n", false],
     [sized("a") + sized("b"), false],
   ]) {
     assert.equal(parse(text).keepsAlive, expected, text);
@@ -83,6 +84,11 @@ test("a malformed or endless head is an error", () => {
   for (const [text, message] of [
     ["\0\0", /not HTTP/],
     ["HTTP/1.1 200 OK\n\n", /carriage return/],
+    [sized("a", "A: b\nTransfer-Encoding: chunked\r\n"), /carriage return/],
+    [sized("a", "A: b\r\r\n"), /carriage return/],
+    [`${chunked}1;a\nb\r\n`, /carriage return/],
+    ["HTTP/1.1 200 OK\r\nContent-Length: 1\xa0\r\n\r\na", /length is invalid/],
+    ["HTTP/1.1 101 Switching Protocols\r\n\r\n", /another protocol/],
     ["HTTP/1.1 20 OK\r\n\r\n", /no status/],
     [sized("a", "Content-Length: 2\r\n"), /length is invalid/],
     [sized("a", "Transfer-Encoding: chunked\r\n"), /transfer encoding/],
@@ -109,6 +115,11 @@ test("a body may end with its connection, unless it has a length", async (contex
   const { check } = await start(context, (socket, key) => socket.end(key === "cut" ? sized(grant(key)).slice(0, -1) : `HTTP/1.0 200 OK\r\n\r\n${grant(key)}`));
   assert.equal(await check("a"), "a");
   await assert.rejects(check("cut"), { code: "unavailable", mayHaveCharged: true });
+});
+
+test("a body that ends within a character is no decision", async (context) => {
+  const { check } = await start(context, (socket, key) => socket.end(`HTTP/1.0 200 OK\r\n\r\n${grant(key)}\xe2`, "latin1"));
+  await assert.rejects(check("a"), { code: "protocol" });
 });
 
 test("a connection is not used within a second of the server's idle timeout", async (context) => {

@@ -103,6 +103,7 @@ class Link {
    * @returns {void}
    */
   #end() {
+    this.#busy?.parser.end();
     if (!this.#busy || this.#busy.exchange.isFinished) return;
     const { exchange, parser } = this.#busy;
     this.#busy = undefined;

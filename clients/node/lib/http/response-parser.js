@@ -12,8 +12,11 @@ const VERSION = "HTTP/";
 /** The versions that `node:http` accepts. Some proxies copy that of their upstream. */
 const STATUS_LINE = /^HTTP\/(?:0\.9|1\.[01]|2\.0) [1-9]\d\d(?: |\r\n)/;
 const CHUNK_SIZE = /^[\da-f]{1,12}(?=[\t ;]|$)/i;
-const ENDS_IN_CHUNKED = /(?:^|[\t ,])chunked$/i;
-const BARE_LINE_FEED = /[^\r]\n/;
+const ENDS_IN_CHUNKED = /(?:^|,[\t ]*)chunked$/i;
+/** Its sender may have meant it to end a line, which would hide a header or a chunk from this parser. */
+const BARE_CR_OR_LF = /\r[^\n]|(?<!\r)\n/;
+/** Continues a header on the next line. */
+const FOLD = /\r\n[\t ]/g;
 const NOT_ASCII = /[\x80-\xff]/;
 
 const StringDecoder = builtin("node:string_decoder")?.StringDecoder;
@@ -27,21 +30,43 @@ function malformed(cause, code = "HPE_INVALID_RESPONSE") {
   return Object.assign(new Error(`the response is malformed: ${cause}`), { code });
 }
 
+/** @type {(character: string | undefined) => boolean} */
+const isBlank = (character) => character === " " || character === "\t";
+
 /**
+ * Returns a slice of `text` without the spaces and tabs at its ends. `trim` would also remove the byte 0xa0.
  * @param {string} text
- * @param {number} start The start of the first header.
- * @param {number} end The end of the last one's line.
+ * @param {number} start
+ * @param {number} end
+ * @returns {string}
+ */
+function headerValue(text, start, end) {
+  while (start < end && isBlank(text[start])) start++;
+  while (start < end && isBlank(text[end - 1])) end--;
+  return text.slice(start, end);
+}
+
+/**
+ * @param {string} lines
+ * @returns {void}
+ */
+function checkLineEndings(lines) {
+  if (BARE_CR_OR_LF.test(lines)) throw malformed("a line does not end with a carriage return and a line feed");
+}
+
+/**
+ * @param {string} text The lines of the headers.
  * @returns {Record<string, string>}
  */
-function parseHeaders(text, start, end) {
+function parseHeaders(text) {
   /** @type {Record<string, string>} */
   const headers = {};
-  for (let at = start; at < end; ) {
+  for (let at = 0; at < text.length; ) {
     const lineEnd = text.indexOf("\r\n", at);
     const colon = text.indexOf(":", at);
-    if (colon <= at || colon > lineEnd || text.charCodeAt(colon - 1) <= 32) throw malformed("a header has no name");
+    if (isBlank(text[at]) || colon <= at || colon > lineEnd || text.charCodeAt(colon - 1) <= 32) throw malformed("a header has no name");
     const name = text.slice(at, colon).toLowerCase();
-    const value = text.slice(colon + 1, lineEnd).trim();
+    const value = headerValue(text, colon + 1, lineEnd);
     if (typeof headers[name] !== "string") headers[name] = value;
     else if (name !== "retry-after") headers[name] += `, ${value}`;
     at = lineEnd + 2;
@@ -57,7 +82,7 @@ class ResponseParser {
   #rest = "";
   /** The bytes that the body or the chunk lacks. Infinite if the body ends with the connection. */
   #missingBytes = 0;
-  /** @type {{ write: (bytes: Uint8Array) => string } | undefined} */
+  /** @type {{ write: (bytes: Uint8Array) => string, end: () => string } | undefined} */
   #decoder;
   /** Whether the connection can take another request after this response. */
   keepsAlive = false;
@@ -97,6 +122,15 @@ class ResponseParser {
   }
 
   /**
+   * Ends the body. An incomplete last character becomes U+FFFD.
+   * @returns {void}
+   */
+  end() {
+    const rest = this.#decoder?.end();
+    if (rest) this.#receiver.read(rest);
+  }
+
+  /**
    * @param {string} text
    * @param {number} at
    * @returns {number} The end of the part that starts at `at`, or `at` if that is incomplete.
@@ -114,6 +148,7 @@ class ResponseParser {
     }
     const end = text.indexOf("\r\n", at);
     if (end < 0) return at;
+    checkLineEndings(text.slice(at, end + 2));
     if (this.#state === "chunk size") {
       const size = CHUNK_SIZE.exec(text.slice(at, end));
       if (!size) throw malformed("a chunk has no size");
@@ -133,21 +168,22 @@ class ResponseParser {
    * @returns {number} The length of the head, or 0 if it is incomplete.
    */
   #head(text) {
-    if (text.startsWith("\r\n")) return 2;
-    if (!text.startsWith(VERSION) && !VERSION.startsWith(text) && text !== "\r") throw malformed("it is not HTTP", "HPE_INVALID_CONSTANT");
+    if (text[0] === "\r" || text[0] === "\n") return 1;
+    if (!text.startsWith(VERSION) && !VERSION.startsWith(text)) throw malformed("it is not HTTP", "HPE_INVALID_CONSTANT");
     const end = text.indexOf("\r\n\r\n");
-    if (end < 0 && BARE_LINE_FEED.test(text)) throw malformed("a line ends without a carriage return");
+    checkLineEndings(end < 0 ? text : text.slice(0, end + 2));
     if (end < 0) return 0;
     if (!STATUS_LINE.test(text)) throw malformed("it has no status");
     const status = Number(text.slice(9, 12));
+    if (status === 101) throw malformed("it switches to another protocol");
     if (status < 200) return end + 4;
-    const headers = parseHeaders(text, text.indexOf("\r\n") + 2, end + 2);
+    const headers = parseHeaders(text.slice(text.indexOf("\r\n") + 2, end + 2).replace(FOLD, " "));
     const { connection, "content-length": length, "transfer-encoding": encoding } = headers;
     if (status === 204 || status === 304) {
       this.#state = "done";
-    } else if (encoding !== undefined && length !== undefined) {
+    } else if (encoding && length !== undefined) {
       throw malformed("it has both a transfer encoding and a length");
-    } else if (encoding !== undefined && ENDS_IN_CHUNKED.test(encoding)) {
+    } else if (encoding && ENDS_IN_CHUNKED.test(encoding)) {
       this.#state = "chunk size";
     } else {
       if (length !== undefined && !/^\d{1,15}$/.test(length)) throw malformed("its length is invalid");
