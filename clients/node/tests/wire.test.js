@@ -49,7 +49,7 @@ async function start(context, answer, options) {
 
 test("a response is the same wherever its bytes are split", () => {
   const [one, two] = [bytes("é€😀").slice(0, 3), bytes("é€😀").slice(3)];
-  const chunked = `Transfer-Encoding: Chunked\r\n\r\n3;a=b\r\n${one}\r\n06\r\n${two}\r\n0\r\nTrailer: x\r\n\r\n`;
+  const chunked = `Transfer-Encoding: Chunked\r\n\r\n3;a=b\r\n${one}\r\n0000000000000006\r\n${two}\r\n0\r\nTrailer: x\r\n\r\n`;
   const early = "\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n";
   for (const [framing, header] of [[chunked, { "transfer-encoding": "Chunked" }], [`content-length:9\r\n\r\n${one}${two}`, { "content-length": "9" }]]) {
     const text = `${early}HTTP/1.1 429\r\nRateLimit: a\r\nratelimit:\tb \r\nRetry-After: 1\r\nRetry-After: 2\r\n${framing}`;

@@ -11,7 +11,7 @@ const MAX_HEAD_BYTES = 64 * 1024;
 const VERSION = "HTTP/";
 /** The versions that `node:http` accepts. Some proxies copy that of their upstream. */
 const STATUS_LINE = /^HTTP\/(?:0\.9|1\.[01]|2\.0) [1-9]\d\d(?: |\r\n)/;
-const CHUNK_SIZE = /^[\da-f]{1,12}(?=[\t ;]|$)/i;
+const CHUNK_SIZE = /^0*[\da-f]{1,12}(?=[\t ;]|$)/i;
 const ENDS_IN_CHUNKED = /(?:^|,[\t ]*)chunked$/i;
 /** Its sender may have meant it to end a line, which would hide a header or a chunk from this parser. */
 const BARE_CR_OR_LF = /\r[^\n]|(?<!\r)\n/;
