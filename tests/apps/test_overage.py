@@ -104,6 +104,19 @@ def test_last_plan_prices_the_period(
     assert jq("-s", FILES["invoice.jq"], stdin=json.dumps(period))[0]["cents"] == cents
 
 
+def test_frequent_changes_of_plan_lose_no_total(cluster: Cluster) -> None:
+    policies = FILES["overage.toml"]
+    cluster.apply(substitute(policies, {'final_after = "1h"\n': ""}))
+    try:
+        for day in range(1, 7):
+            cluster.call("plans/sync", key="restless", plan="starter", anchor=f"2026-03-{day:02}T08:00:00Z")
+            cluster.call("check", policy="monthly", key="restless", cost=1000 + day)
+        totals = cluster.call("usage/get", policy="monthly", key="restless")["usage"]
+    finally:
+        cluster.apply(policies)
+    assert sorted(total["used"] for total in totals) == [1001, 1002, 1003, 1004, 1005, 1006]
+
+
 @pytest.mark.parametrize("module", DRIVERS)
 def test_record_adds_up_with_replays_refunds_and_outages(cluster: Cluster, tmp_path: Path, module: str) -> None:
     (tmp_path / "node_modules").symlink_to(Path(os.environ["APPS_NODE_MODULES"]))
