@@ -1,4 +1,4 @@
-"""Signs in to a Django site that has the recipe's backend, and prints the statuses as JSON."""
+"""Signs in to a Django site that has the recipe's backend after those in the arguments, and prints the statuses as JSON."""
 
 # The type checker's environment has no Django.
 # mypy: disable-error-code="import-not-found"
@@ -13,7 +13,7 @@ from django.conf import settings
 
 settings.configure(
     ALLOWED_HOSTS=["testserver"],
-    AUTHENTICATION_BACKENDS=["signin.Backend"],
+    AUTHENTICATION_BACKENDS=[*sys.argv[1:], "signin.Backend"],
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
     INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "rest_framework.authtoken"],
     MIDDLEWARE=["signin.Refusals"],

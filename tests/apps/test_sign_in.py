@@ -103,8 +103,11 @@ def test_django_backend_guards_every_way_to_sign_in(cluster: Cluster) -> None:
     (cluster.directory / "signin.py").write_text(substitute(backend, {"timeout=3": f"timeout={LONG_DEADLINE_SECONDS}"}))
     variables = environment(cluster) | {"PYTHONDONTWRITEBYTECODE": "1"}
     variables["PYTHONPATH"] += f":{cluster.directory}:{EXAMPLES / 'django'}"
-    printed = subprocess.check_output([sys.executable, ROOT / "tests/apps/django_sign_in.py"], env=variables)
-    assert json.loads(printed) == {
+    site = [sys.executable, str(ROOT / "tests/apps/django_sign_in.py")]
+    bypassed = [*site, "django.contrib.auth.backends.ModelBackend"]
+    refused = subprocess.run(bypassed, env=variables, capture_output=True, text=True, check=False)
+    assert "ImproperlyConfigured: list signin.Backend first" in refused.stderr
+    assert json.loads(subprocess.check_output(site, env=variables)) == {
         "right": [200] * 12,
         "odd names": [401] * 3,
         "wrong": [401, 400, 401, 400, 401],
