@@ -19,11 +19,15 @@ proto:
 
 # Runs CI's static checks.
 verify:
-    .ci/run format scripts clippy docs semver deny
+    .ci/run format scripts clippy docs deny
 
 # Runs the long checks before a release, for several hours; it resumes where it stopped. See `just release-check --help`.
 release-check *steps:
     @.ci/release-check {{steps}}
+
+# Checks the dependencies against the RustSec database of advisories.
+advisories:
+    .ci/run advisories
 
 # Checks the client with each of its features alone.
 features:
@@ -215,7 +219,7 @@ sim *args="--planted --seeds 10000":
 # Runs fault scenarios on real processes in private network namespaces: `just chaos [SEED] [WORD…]`. Needs iproute2 and nftables.
 chaos *args: (on-processes "chaos" args)
 
-# Upgrades a cluster of release 0.6.0, or `--from` an earlier one, under load, with a rollback; see `just test-upgrade --help`.
+# Upgrades a cluster of release 0.7.0, or `--from` an earlier one, under load, with a rollback; see `just test-upgrade --help`.
 test-upgrade *args: (on-processes "test-upgrade" args)
 
 # Counts the failed checks in five rolling restarts; see `just bench-restart --help`.

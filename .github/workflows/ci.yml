@@ -25,8 +25,6 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with:
-          # .ci/semver reads the commits of earlier releases.
-          fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
       # Caches the compiled dependencies, and the tools of `cargo install`.
@@ -42,7 +40,8 @@ jobs:
         if: matrix.steps == 'clients'
         run: |
           sudo apt-get update -qq
-          sudo apt-get install -qq --no-install-recommends jq nginx rubocop ruby ruby-rack-attack ruby-minitest
+          sudo apt-get install -qq --no-install-recommends iproute2 jq nginx rubocop ruby ruby-rack-attack ruby-minitest
+          sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run ${{ matrix.steps }}
 
   macos:

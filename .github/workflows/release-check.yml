@@ -33,7 +33,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with:
-          # The comparisons and the upgrades read the commits of earlier releases.
+          # The manuals and the upgrades read the commits of earlier releases.
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup

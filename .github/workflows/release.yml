@@ -32,6 +32,17 @@ jobs:
     needs: version
     uses: ./.github/workflows/ci.yml
 
+  advisories:
+    needs: version
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: .ci/run advisories
+
   build:
     needs: version
     strategy:
@@ -63,7 +74,7 @@ jobs:
 
   # Only this job may write, and it runs no code of the repository or its dependencies.
   publish:
-    needs: [ci, build]
+    needs: [ci, advisories, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:

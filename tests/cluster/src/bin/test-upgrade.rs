@@ -15,7 +15,7 @@ use tokio::time::Instant;
 #[derive(Parser)]
 struct Args {
     /// Release at which the cluster starts
-    #[arg(long, value_name = "RELEASE", default_value = "0.6.0")]
+    #[arg(long, value_name = "RELEASE", default_value = "0.7.0")]
     from: Release,
     /// Directory with that release's `quorated` and `quorate` [default: build them from git history]
     #[arg(long, value_name = "DIR", env = "QUORATE_RELEASED_DIR")]

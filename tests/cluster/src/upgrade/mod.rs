@@ -45,7 +45,7 @@ pub fn steps(release: Release) -> &'static [Step] {
     match release {
         Release::V0_1_0 => FROM_0_1_0,
         _ if has_newest_version(release) => AT_THE_SAME_VERSION,
-        Release::V0_2_0 | Release::V0_3_0 | Release::V0_4_0 | Release::V0_5_0 | Release::V0_6_0 => FROM_LATER_RELEASES,
+        _ => FROM_LATER_RELEASES,
     }
 }
 

@@ -36,6 +36,9 @@ pub enum Release {
     /// Commit 222bb4d1, with cluster version 7
     #[value(name = "0.6.0")]
     V0_6_0,
+    /// Commit 5c7b01c5, with cluster version 8
+    #[value(name = "0.7.0")]
+    V0_7_0,
 }
 
 impl Release {
@@ -48,6 +51,7 @@ impl Release {
             Release::V0_4_0 => 5,
             Release::V0_5_0 => 6,
             Release::V0_6_0 => 7,
+            Release::V0_7_0 => 8,
         }
     }
 
@@ -59,6 +63,7 @@ impl Release {
             Release::V0_4_0 => "ccf175b6dbbddc3d1f5d5af01bb996bc00cbe54a",
             Release::V0_5_0 => "7e3f96ffab3f26f44eaf5a7e39fc66e360f13c76",
             Release::V0_6_0 => "222bb4d147f512fee4d01f0db7df7e6a0cf49e4c",
+            Release::V0_7_0 => "5c7b01c5db63fd2feb99629698d1de4911befcf9",
         }
     }
 
@@ -69,7 +74,7 @@ impl Release {
             Release::V0_2_0 | Release::V0_3_0 => {
                 &["backup", "cli", "client", "core", "gateway", "node", "proto", "tls"]
             }
-            Release::V0_4_0 | Release::V0_5_0 | Release::V0_6_0 => {
+            Release::V0_4_0 | Release::V0_5_0 | Release::V0_6_0 | Release::V0_7_0 => {
                 &["backup", "cli", "client", "core", "gateway", "http", "node", "proto", "tls"]
             }
         }
