@@ -78,6 +78,8 @@ services:
       RUNTIME_SUBDIRECTORY: envoy
       RUNTIME_WATCH_ROOT: "false"
       QUORATE_GATEWAY_RETRY_AFTER: "true"
+      # Calls through a published port come from the network of the containers, and not from loopback.
+      QUORATE_GATEWAY_INSECURE: "true"
     volumes: ["./compose/ratelimit:/etc/quorate/envoy/config:ro"]
     ports:
       - 127.0.0.1:${QUORATE_HTTP_PORT:-8080}:8080

@@ -5,7 +5,6 @@ use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::routing::{MethodRouter, get};
-use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use quorate_client::admin::ClusterPin;
 use quorate_client::layer::Responder;
@@ -26,12 +25,6 @@ use crate::settings::Settings;
 use crate::traces::Traces;
 use crate::{caps, metrics, process};
 
-const DEBUG_INDEX: &str = "/healthcheck: readiness\n/livez: liveness\n/metrics: metrics for Prometheus\n\
-                           /rlconfig: the rules of Envoy's rate limit service\n/stats: their counters\n";
-const UNKNOWN_ROUTE: &str = "unknown route; this port serves:\n/v1/: the HTTP API, which /openapi.json describes\n\
-                             /auth, /auth/nginx: forward auth\n/json: Envoy's rate limit service, as JSON\n\
-                             /healthcheck: readiness\n/livez: liveness\n";
-
 /// Serves until SIGTERM or SIGINT. A second signal skips the rest of the shutdown.
 pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let mut signals = Signals::new()?;
@@ -49,6 +42,10 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let auth = ForwardAuth::new(settings.rules.as_deref(), client.clone(), responder).await?;
     let mut options = Options::new(vec![cluster.endpoints.clone()]);
     options.lost_policies_as_outage = cluster.lost_policies_as_outage;
+    options.remote_callers = settings.listeners.remote_callers(trust.is_some())?;
+    if let Some(refusal) = options.remote_callers.refusal() {
+        tracing::info!("{refusal}");
+    }
     (options.trust, options.allow_plaintext_token) = (trust, cluster.allow_plaintext_token);
     (options.deadline, options.dialects) = (cluster.deadline, dialects);
     let api = Api::new(options)?;
@@ -62,13 +59,9 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
         .merge(auth.routes())
         .merge(api.router());
     let routes = Routes {
-        http: http.fallback(async || (StatusCode::NOT_FOUND, UNKNOWN_ROUTE)),
+        http,
         grpc: tonic::service::Routes::new(rls.grpc()).add_service(health.grpc()).into_axum_router(),
-        debug: health
-            .routes()
-            .merge(rls.debug_routes())
-            .route("/metrics", metrics.clone())
-            .route("/", get(async || DEBUG_INDEX)),
+        debug: health.routes().merge(rls.debug_routes()).route("/metrics", metrics.clone()),
         prometheus: Router::new().route(&settings.listeners.prometheus_path, metrics),
     };
     let (stop, stopped) = watch::channel(());

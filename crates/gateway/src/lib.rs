@@ -1,11 +1,10 @@
 //! A stateless gateway in front of a Quorate cluster: Envoy's rate limit service, an HTTP API, and forward auth.
 //!
-//! This is the library behind the `quorate-gateway` program. To embed the HTTP API, pass the router of an [`http::Api`]
-//! to [`serve_router`].
+//! This is the library behind the `quorate-gateway` program.
 
 // Each module imports only from its own line and later ones:
 //
-//   commands, fuzzing, embed             the command line; entry points for the fuzzer, and for other programs
+//   commands, fuzzing                    the command line; entry points for the fuzzer
 //   gateway, listen                      assembly, startup and shutdown
 //   settings                             flags and environment variables
 //   envoy, forward_auth                  two of the interfaces; the HTTP API and the server are in `quorate-http`
@@ -19,7 +18,6 @@
 mod caps;
 mod commands;
 mod connect;
-mod embed;
 pub mod envoy;
 mod error;
 mod forward_auth;
@@ -41,9 +39,3 @@ mod values;
 
 #[doc(hidden)]
 pub use commands::main;
-pub use embed::serve_router;
-
-/// The HTTP/JSON API under `/v1/`, and its OpenAPI document.
-pub mod http {
-    pub use crate::embed::{Api, Options, SetupError};
-}

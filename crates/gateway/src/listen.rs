@@ -1,24 +1,34 @@
-//! Opens the listeners that the settings ask for, and says in the log who can use each.
+//! Opens the listeners that the settings ask for, each with the index of its paths.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use quorate_http::server::{Acceptor, Address, Listener, Server, connection_limit};
+use axum::routing::get;
+use quorate_http::api;
+use quorate_http::server::{Acceptor, Address, Index, Listener, PROBE_PATHS, Server, connection_limit};
 
 use crate::error::Error;
 use crate::settings::Listeners;
 use crate::traces::Traces;
 use crate::{caps, ratelimit};
 
-const HTTP_EXPOSURE: &str =
-    "anyone who can reach it can use /v1 with their own token, or without one if the cluster requires none";
-const JSON_EXPOSURE: &str = "anyone who can reach it can charge any descriptor at /json with the gateway's rights \
-                             (QUORATE_GATEWAY_SERVE_JSON=false turns that off), and use /v1 with their own token, or \
-                             without one if the cluster requires none";
-const GRPC_EXPOSURE: &str = "anyone who can reach it can charge any descriptor with the gateway's rights";
-const DEBUG_EXPOSURE: &str = "anyone who can reach it can read the metrics and Envoy's rules";
-const PROMETHEUS_EXPOSURE: &str = "anyone who can reach it can read the metrics";
+const PROXY_PATHS: &[(&str, &str)] = &[
+    ("/auth", "forward auth"),
+    ("/auth/nginx", "forward auth for nginx"),
+    ("/json", "Envoy's rate limit service, as JSON"),
+];
+const GRPC_PATHS: &[(&str, &str)] = &[
+    ("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", "Envoy's rate limit service"),
+    ("/grpc.health.v1.Health/*", "readiness"),
+];
+const METRICS: &str = "metrics for Prometheus";
+const DEBUG_PATHS: &[(&str, &str)] = &[
+    ("/metrics", METRICS),
+    ("/rlconfig", "the rules of Envoy's rate limit service"),
+    ("/stats", "their counters"),
+    ("/", "this list"),
+];
 
 /// The routes of each listener.
 pub(crate) struct Routes {
@@ -51,8 +61,9 @@ pub(crate) async fn bind(
     if connections < settings.max_connections as usize {
         tracing::warn!(connections, "the limit on open files allows fewer connections than configured");
     }
-    let (mut http, mut grpc) =
-        (Server::new("http", routes.http, connections), Server::new("grpc", routes.grpc, connections));
+    let index = Index::default().with(api::PATHS).with(PROXY_PATHS).with(PROBE_PATHS);
+    let mut http = Server::new("http", routes.http, index, connections);
+    let mut grpc = Server::new("grpc", routes.grpc, Index::default().with(GRPC_PATHS), connections);
     (http.tls, grpc.tls) = acceptors(settings).await?;
     http.traces = traces.map(|traces| Arc::new(traces.clone()) as _);
     grpc.traces = http.traces.clone();
@@ -67,19 +78,24 @@ pub(crate) async fn bind(
         None => tcp(&settings.grpc(), "GRPC_HOST or GRPC_PORT").await?,
     };
     let http_listener = tcp(&settings.http(), "HOST or PORT").await?;
-    let http_exposure = if settings.serve_json { JSON_EXPOSURE } else { HTTP_EXPOSURE };
-    let mut bound = vec![(http, http_listener, http_exposure), (grpc, grpc_listener, GRPC_EXPOSURE)];
+    let mut bound = vec![(http, http_listener), (grpc, grpc_listener)];
     if settings.use_prometheus {
         let listener = tcp(&settings.prometheus_addr, "PROMETHEUS_ADDR").await?;
-        bound.push((Server::for_probes("prometheus", routes.prometheus), listener, PROMETHEUS_EXPOSURE));
+        let index = Index::default().with(&[(&settings.prometheus_path, METRICS)]);
+        bound.push((Server::for_probes("prometheus", routes.prometheus, index), listener));
     }
     // As in envoyproxy/ratelimit, the gateway works without this listener.
     match tcp(&settings.debug(), "DEBUG_HOST or DEBUG_PORT").await {
-        Ok(listener) => bound.push((Server::for_probes("debug", routes.debug), listener, DEBUG_EXPOSURE)),
+        Ok(listener) => bound.push((debug_server(routes.debug), listener)),
         Err(error) => tracing::error!("serving without the debug listener: {error}"),
     }
-    bound.iter().for_each(|(server, listener, exposure)| announce(server, listener, exposure));
-    Ok(bound.into_iter().map(|(server, listener, _)| (server, listener)).collect())
+    bound.iter().for_each(|(server, listener)| announce(server, listener));
+    Ok(bound)
+}
+
+fn debug_server(router: Router) -> Server {
+    let index = Index::default().with(PROBE_PATHS).with(DEBUG_PATHS);
+    Server::for_probes("debug", router.route("/", get(index.to_string())), index)
 }
 
 async fn tcp(address: &Address, setting: &'static str) -> Result<Listener, Error> {
@@ -89,13 +105,11 @@ async fn tcp(address: &Address, setting: &'static str) -> Result<Listener, Error
     }
 }
 
-fn announce(server: &Server, listener: &Listener, exposure: &str) {
-    let listening = format!("the {} listener is on {listener}", server.name);
-    match &server.tls {
-        Some(tls) if tls.verifies_clients() => tracing::info!("{listening}, with TLS and client certificates"),
-        Some(_) if listener.is_local() => tracing::info!("{listening}, with TLS"),
-        None if listener.is_local() => tracing::info!("{listening}, in plaintext, open to processes on this machine"),
-        Some(_) => tracing::warn!("{listening}, with TLS but without client certificates: {exposure}"),
-        None => tracing::warn!("{listening}, in plaintext: {exposure}"),
-    }
+fn announce(server: &Server, listener: &Listener) {
+    let transport = match &server.tls {
+        Some(tls) if tls.verifies_clients() => "with TLS and client certificates",
+        Some(_) => "with TLS",
+        None => "in plaintext",
+    };
+    tracing::info!("the {} listener is on {listener}, {transport}", server.name);
 }

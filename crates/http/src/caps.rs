@@ -13,7 +13,7 @@ pub(crate) const STREAMS: u32 = 1024;
 pub const UNREAD_RESETS: usize = 8_192;
 /// The time in which a connection regains that many.
 pub const UNREAD_RESETS_WINDOW: Duration = Duration::from_secs(10);
-/// The concurrent requests of one listener.
+/// The concurrent requests of one listener. One address gets at most half.
 pub(crate) const REQUESTS: usize = 16_384;
 /// The memory of one listener's unfinished request bodies, apart from the first [`SMALL_BODY_BYTES`] of each.
 pub(crate) const UNFINISHED_BODY_BYTES: usize = 64 << 20;
@@ -72,5 +72,5 @@ pub(crate) const UNSERVED_MIN_SILENCE: Duration = Duration::from_secs(4);
 pub(crate) const UNSERVED_PERCENT: u64 = 1;
 /// The most characters of an error that a finding quotes.
 pub(crate) const UNSERVED_EXAMPLE_CHARS: usize = 200;
-/// The shortest time between two warnings about tokens that arrive in plaintext.
-pub(crate) const PLAINTEXT_TOKEN_LOG_INTERVAL: Duration = Duration::from_secs(600);
+/// The shortest time between two warnings about callers on other machines that are refused.
+pub(crate) const REMOTE_REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);

@@ -6,7 +6,6 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use http::StatusCode;
 use quorate_core::text::word::parse_bool;
 use quorate_tls::Tls;
 use tokio::net::TcpListener;
@@ -15,12 +14,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::api::{Api, Options, SetupError};
+use crate::api::{self, Api, Options, RemoteCallers, SetupError};
 use crate::caps;
-use crate::server::{Acceptor, IsReady, Listener, Server, probes};
-
-const UNKNOWN_ROUTE: &str = "unknown route; this port serves:\n/v1/: the HTTP API, which /openapi.json describes\n\
-                             /healthcheck: readiness\n/livez: liveness\n";
+use crate::server::{Acceptor, Index, IsReady, Listener, PROBE_PATHS, Server, probes};
 
 /// The value of `--http`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,11 +77,12 @@ impl Drop for Thread {
 
 impl Embedded {
     /// Serves the API of the cluster at `endpoints`. If `node_tls` is given, serves HTTPS with that node's certificate,
-    /// and trusts its CAs.
+    /// and trusts its CAs. Unless `is_insecure`, callers on other machines need that, and a token.
     pub fn start(
         listener: TcpListener,
         endpoints: Vec<String>,
         node_tls: Option<Tls>,
+        is_insecure: bool,
         max_connections: usize,
         is_ready: IsReady,
     ) -> Result<Embedded, StartError> {
@@ -103,9 +100,14 @@ impl Embedded {
 
         let mut options = Options::new(endpoints);
         options.trust = node_tls.as_ref().map(Tls::without_identity).transpose()?;
+        if is_insecure {
+            options.remote_callers = RemoteCallers::All;
+        } else if node_tls.is_some() {
+            options.remote_callers = RemoteCallers::WithToken;
+        }
         let api = Api::new(options)?;
-        let router = api.router().merge(probes(is_ready)).fallback(async || (StatusCode::NOT_FOUND, UNKNOWN_ROUTE));
-        let mut server = Server::new("http", router, max_connections);
+        let index = Index::default().with(api::PATHS).with(PROBE_PATHS);
+        let mut server = Server::new("http", api.router().merge(probes(is_ready)), index, max_connections);
         server.tls = node_tls.map(Acceptor::Node);
         let (stop, stopped) = watch::channel(());
         let task = handle.spawn(server.run_until(listener, stopped));

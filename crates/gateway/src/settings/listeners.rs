@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use quorate_http::api::RemoteCallers;
 use quorate_http::server::{Address, TlsFiles};
 use rustls::pki_types::ServerName;
 
@@ -48,6 +49,9 @@ pub(crate) struct Listeners {
     #[arg(long, env = "PROMETHEUS_PATH", value_name = "PATH", default_value = "/metrics", value_parser = values::route)]
     pub(crate) prometheus_path: String,
 
+    /// Let callers on other machines use /v1, and rules with key_from, without TLS or credentials
+    #[arg(long, env = "QUORATE_GATEWAY_INSECURE", value_parser = values::boolean)]
+    pub(crate) insecure: bool,
     /// Serve HTTP and gRPC over TLS with this certificate chain
     #[arg(long, env = "QUORATE_GATEWAY_TLS_CERT", value_name = "FILE")]
     listen_tls_cert: Option<PathBuf>,
@@ -110,6 +114,17 @@ impl Listeners {
             (None, _) => Err(Error::setting("QUORATE_GATEWAY_TLS_CERT", "it is missing, but other TLS files are set")),
             (_, None) => Err(Error::setting("QUORATE_GATEWAY_TLS_CERT", "it needs QUORATE_GATEWAY_TLS_KEY")),
         }
+    }
+
+    /// Returns the callers on other machines that may use `/v1`, given whether the cluster is reached over TLS.
+    pub(crate) fn remote_callers(&self, cluster_has_tls: bool) -> Result<RemoteCallers, Error> {
+        Ok(match self.http_tls()? {
+            _ if self.insecure => RemoteCallers::All,
+            None => RemoteCallers::NoneInPlaintext,
+            Some(files) if files.client_ca.is_some() => RemoteCallers::All,
+            Some(_) if cluster_has_tls => RemoteCallers::WithToken,
+            Some(_) => RemoteCallers::NoneUnverified,
+        })
     }
 
     /// Returns the certificates of the gRPC listener, if it has its own.

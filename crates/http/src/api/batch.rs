@@ -67,7 +67,7 @@ pub(super) async fn serve(executor: Arc<Executor>, request: Request) -> Result<R
     let started = Instant::now();
     let (request, body) = request.into_parts();
     let body = read_body(body).await?;
-    let mut context = RequestContext::new(&request);
+    let mut context = executor.context(&request);
     let headers = context.headers()?;
     if headers.idempotency_key.is_some() {
         return Err(Problem::malformed("a batch takes no Idempotency-Key; give each call a `request_id`"));

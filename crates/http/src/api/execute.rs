@@ -19,12 +19,15 @@ use super::callers::{Caller, Callers};
 use super::cluster::Cluster;
 use super::options::Options;
 use super::problem::{Code, Problem};
+use super::remote_callers::RemoteCallers;
 use super::request::{Headers, RequestId, is_attempt_only};
 use super::response::{
     self, AdjustedView, DecisionView, HandleView, RenewedView, ResetView, Response, SettledView, StateView,
 };
 use super::{attempt, caps};
+use crate::caps::REMOTE_REFUSAL_LOG_INTERVAL;
 use crate::metrics::Responses;
+use crate::throttle::Throttle;
 use crate::unserved::{NotServed, Reason};
 
 /// Marks an answer that the cluster had stored for an earlier request with the same request ID or `Idempotency-Key`.
@@ -45,15 +48,6 @@ pub(super) struct RequestContext {
 }
 
 impl RequestContext {
-    pub(super) fn new(request: &Parts) -> Self {
-        RequestContext {
-            headers: Headers::read(request),
-            is_attempt_only: is_attempt_only(request),
-            caller: OnceCell::new(),
-            refusal: None,
-        }
-    }
-
     pub(super) fn headers(&self) -> Result<&Headers, Problem> {
         self.headers.as_ref().map_err(Problem::clone)
     }
@@ -77,6 +71,8 @@ pub(super) struct Executor {
     pub(super) is_up_to_date: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// Whether the cluster can tell its callers from others.
     has_tls: bool,
+    remote_callers: RemoteCallers,
+    refusal_log: Throttle,
 }
 
 impl Executor {
@@ -95,7 +91,23 @@ impl Executor {
             on_stale_denials: OnceLock::new(),
             is_up_to_date: OnceLock::new(),
             has_tls: options.trust.is_some(),
+            remote_callers: options.remote_callers,
+            refusal_log: Throttle::default(),
         }
+    }
+
+    /// Reads the head of a request. Every call needs the result, so none can pass the check of its caller's address.
+    pub(super) fn context(&self, request: &Parts) -> RequestContext {
+        let headers = match self.remote_callers.refuse(request) {
+            Some((from, problem)) => {
+                if self.refusal_log.admits_every(REMOTE_REFUSAL_LOG_INTERVAL) {
+                    tracing::warn!(%from, "refused a caller on another machine: {problem}");
+                }
+                Err(problem)
+            }
+            None => Headers::read(request),
+        };
+        RequestContext { headers, is_attempt_only: is_attempt_only(request), caller: OnceCell::new(), refusal: None }
     }
 
     fn is_stale(&self) -> bool {
@@ -159,11 +171,7 @@ impl Executor {
         };
         result.map_err(|problem| match problem.code {
             // The node's own advice is meant for users of the CLI.
-            Code::Unauthenticated if headers.token.is_none() => Problem::new(
-                Code::Unauthenticated,
-                "the cluster requires authentication; send `Authorization: Bearer` and a token from `quorate token \
-                 create`",
-            ),
+            Code::Unauthenticated if headers.token.is_none() => Problem::no_token(),
             _ => problem,
         })
     }

@@ -23,6 +23,7 @@ mod fields;
 mod json;
 mod options;
 mod problem;
+mod remote_callers;
 mod request;
 mod response;
 mod routes;
@@ -42,15 +43,19 @@ use http::header::CONTENT_TYPE;
 
 use self::call::Route;
 use self::cluster::Remote;
-use self::execute::{Executor, RequestContext};
+use self::execute::Executor;
 pub use self::options::{Options, SetupError};
 pub use self::problem::reason_of;
 use self::problem::{Code, Problem};
+pub use self::remote_callers::RemoteCallers;
 use self::request::read_body;
 use self::routes::ROUTES;
 
 /// Generated from [`ROUTES`] and from `openapi.base.json`, which is written by hand and describes the responses.
 const OPENAPI: &str = include_str!("openapi.json");
+
+/// The entries of the API in a server's index.
+pub const PATHS: &[(&str, &str)] = &[("/v1/*", "the HTTP API"), ("/openapi.json", "the description of that API")];
 
 /// The HTTP API of one cluster. Clones share their connections.
 #[derive(Clone)]
@@ -73,7 +78,7 @@ impl Api {
         }
         let batch = |State(api): State<Api>, request: Request| batch::serve(api.0, request);
         router = router.route(batch::PATH, post(batch).fallback(async || wrong_method("POST")));
-        for unknown in ["/v1", "/v1/", "/v1/{*unknown}"] {
+        for unknown in ["/v1/", "/v1/{*unknown}"] {
             router = router.route(unknown, any(async || unknown_route()));
         }
         router.with_state(self.clone())
@@ -99,7 +104,7 @@ impl Api {
         let (parts, body) = request.into_parts();
         // Reading the body first keeps the connection usable after a refusal.
         let body = read_body(body).await;
-        let context = RequestContext::new(&parts);
+        let context = self.0.context(&parts);
         let result = match body {
             Ok(body) => self.0.serve(&context, route.decode(&body)).await,
             Err(problem) => Err(problem),

@@ -1,5 +1,4 @@
-//! The settings of the HTTP API. The gateway documents them in its public copies of these types, which are exhaustive
-//! here so that the compiler keeps the two equal.
+//! The settings of the HTTP API.
 
 use std::time::Duration;
 
@@ -7,6 +6,7 @@ use quorate_client::Tls;
 use quorate_client::layer::Dialect;
 
 use super::caps;
+use super::remote_callers::RemoteCallers;
 
 /// The settings of an [`Api`](super::Api). They include no credentials, because callers bring their own.
 #[derive(Clone, Debug)]
@@ -17,6 +17,7 @@ pub struct Options {
     pub deadline: Duration,
     pub dialects: Vec<Dialect>,
     pub lost_policies_as_outage: bool,
+    pub remote_callers: RemoteCallers,
 }
 
 impl Options {
@@ -29,6 +30,7 @@ impl Options {
             deadline: caps::CHECK_TIMEOUT,
             dialects: vec![Dialect::XRateLimit],
             lost_policies_as_outage: false,
+            remote_callers: RemoteCallers::NoneInPlaintext,
         }
     }
 }

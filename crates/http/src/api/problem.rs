@@ -23,6 +23,9 @@ pub(super) enum Code {
     Malformed,
     Unauthenticated,
     Forbidden,
+    /// The caller is on another machine, and cannot authenticate.
+    #[serde(rename = "forbidden")]
+    Unprotected,
     InvalidHandle,
     NotFound,
     UnknownPolicy,
@@ -51,7 +54,7 @@ impl Code {
         match self {
             Code::Malformed => StatusCode::BAD_REQUEST,
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,
-            Code::Forbidden | Code::InvalidHandle => StatusCode::FORBIDDEN,
+            Code::Forbidden | Code::Unprotected | Code::InvalidHandle => StatusCode::FORBIDDEN,
             Code::NotFound | Code::UnknownPolicy | Code::UnknownPlan => StatusCode::NOT_FOUND,
             Code::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             Code::NotApplicable
@@ -78,6 +81,7 @@ impl Code {
             | Code::UnsupportedMediaType
             | Code::NotFound
             | Code::MethodNotAllowed
+            | Code::Unprotected
             | Code::Unauthenticated => Reason::Unauthenticated,
             Code::IdempotencyKeyReused
             | Code::HandleExpired
@@ -147,12 +151,19 @@ impl Problem {
         Problem::new(Code::Malformed, detail)
     }
 
+    pub(super) fn no_token() -> Problem {
+        let detail =
+            "the cluster requires authentication; send `Authorization: Bearer` and a token from `quorate token create`";
+        Problem::new(Code::Unauthenticated, detail)
+    }
+
     /// Returns the error of a retry. `Limits` marks its own errors; these codes can also arise before it is called.
     pub(super) fn after_earlier_attempt(self) -> Problem {
         let leaves_outcome_open = matches!(
             self.code,
             Code::Unauthenticated
                 | Code::Forbidden
+                | Code::Unprotected
                 | Code::NotApplicable
                 | Code::Internal
                 | Code::Unavailable

@@ -2,48 +2,36 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use axum::BoxError;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::caps;
+use crate::per_address::Allotment;
 
 pub(super) struct TimedBody {
     inner: Incoming,
     deadline: Instant,
     /// Most bodies arrive with their headers, so the timer is created only for a wait.
     timer: Option<Pin<Box<Sleep>>>,
-    /// The listener's budget for unfinished bodies, with one permit per byte.
-    budget: Arc<Semaphore>,
     received_bytes: usize,
-    /// The part of the budget that this body holds until it is dropped.
-    held: Option<OwnedSemaphorePermit>,
+    /// The part of the listener's budget for unfinished bodies that this body holds until it is dropped.
+    held: Allotment,
 }
 
 impl TimedBody {
     /// Wraps the body of a request whose headers arrived at `start`.
-    pub(super) fn new(inner: Incoming, start: Instant, budget: Arc<Semaphore>) -> TimedBody {
-        TimedBody { inner, deadline: start + caps::BODY_TIMEOUT, timer: None, budget, received_bytes: 0, held: None }
+    pub(super) fn new(inner: Incoming, start: Instant, held: Allotment) -> TimedBody {
+        TimedBody { inner, deadline: start + caps::BODY_TIMEOUT, timer: None, received_bytes: 0, held }
     }
 
     /// Takes the bytes received so far from the budget. Small bodies are exempt, so that others cannot crowd them out.
     fn reserve(&mut self) -> Result<(), BoxError> {
-        let held = self.held.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let missing = self.received_bytes.saturating_sub(caps::SMALL_BODY_BYTES + held);
-        if missing > 0 {
-            let more = Arc::clone(&self.budget).try_acquire_many_owned(missing.try_into()?);
-            let more = more.map_err(|_| "too many large bodies are unfinished; retry shortly")?;
-            match &mut self.held {
-                Some(held) => held.merge(more),
-                None => self.held = Some(more),
-            }
-        }
-        Ok(())
+        let is_held = self.held.resize(self.received_bytes.saturating_sub(caps::SMALL_BODY_BYTES));
+        if is_held { Ok(()) } else { Err("too many large bodies are unfinished; retry shortly".into()) }
     }
 }
 

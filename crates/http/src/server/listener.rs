@@ -70,14 +70,6 @@ impl Listener {
         Ok(Listener::Unix(UnixListener::bind(path).map_err(failed)?, path.to_owned()))
     }
 
-    /// Returns whether only processes on this machine can connect.
-    pub fn is_local(&self) -> bool {
-        match self {
-            Listener::Tcp(listener) => listener.local_addr().is_ok_and(|address| address.ip().is_loopback()),
-            Listener::Unix(..) => true,
-        }
-    }
-
     /// Returns the next connection, and its peer's address if it has one.
     pub(super) async fn accept(&self) -> io::Result<(Stream, Option<SocketAddr>)> {
         match self {

@@ -1,17 +1,20 @@
 //! Serves a router on a socket: HTTP/1 and HTTP/2, TLS, limits on connections and slow clients, and graceful shutdown.
 
+mod activity;
 mod address;
 mod body;
 mod connection;
 mod file_limit;
+mod index;
 mod listener;
 mod probes;
 mod resets;
+mod slots;
 #[cfg(test)]
 mod tests;
 mod tls;
 
-use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,15 +23,19 @@ use axum::response::Response;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::HeaderMap;
-use tokio::sync::{Semaphore, watch};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
+use self::activity::Activity;
 pub use self::address::Address;
 pub use self::file_limit::connection_limit;
+pub use self::index::Index;
 pub use self::listener::{Io, Listener, listen};
-pub use self::probes::{IsReady, probes};
+pub use self::probes::{IsReady, PROBE_PATHS, probes};
 pub use self::resets::ResetBudget;
+use self::slots::{Slots, address_of};
 pub use self::tls::{Acceptor, TlsFiles};
+use crate::per_address::PerAddressBudget;
 use crate::throttle::Throttle;
 use crate::unserved::{self, Reason};
 use crate::{caps, metrics};
@@ -59,17 +66,16 @@ pub struct Server {
     pub traces: Option<Arc<dyn Tracer>>,
     responses: metrics::Responses,
     router: Router,
-    requests: Semaphore,
-    body_budget: Arc<Semaphore>,
-    /// Whether a connection beyond the limit replaces the oldest one, instead of being closed.
-    evicts_oldest: bool,
+    index: Index,
+    requests: PerAddressBudget,
+    /// The bytes of unfinished request bodies.
+    body_budget: PerAddressBudget,
     log: Throttle,
-    plaintext_token_log: Throttle,
 }
 
 impl Server {
-    /// Returns a plaintext server whose connections end only when they are idle.
-    pub fn new(name: &'static str, router: Router, max_connections: usize) -> Server {
+    /// Returns a plaintext server whose connections end only when they are idle. It serves the paths in `index`.
+    pub fn new(name: &'static str, router: Router, index: Index, max_connections: usize) -> Server {
         Server {
             name,
             tls: None,
@@ -81,32 +87,20 @@ impl Server {
             responses: metrics::Responses::default(),
             // This builds the routes once, instead of for each request.
             router: router.with_state(()),
-            requests: Semaphore::new(caps::REQUESTS),
-            body_budget: Arc::new(Semaphore::new(caps::UNFINISHED_BODY_BYTES)),
-            evicts_oldest: false,
+            index,
+            requests: PerAddressBudget::new(caps::REQUESTS),
+            body_budget: PerAddressBudget::new(caps::UNFINISHED_BODY_BYTES),
             log: Throttle::default(),
-            plaintext_token_log: Throttle::default(),
         }
     }
 
-    /// Returns a server for probes and scrapes, which idle connections cannot lock out.
-    pub fn for_probes(name: &'static str, router: Router) -> Server {
-        Server { evicts_oldest: true, ..Server::new(name, router, caps::DEBUG_CONNECTIONS) }
+    /// Returns a server for probes and scrapes, which need few connections.
+    pub fn for_probes(name: &'static str, router: Router, index: Index) -> Server {
+        Server::new(name, router, index, caps::DEBUG_CONNECTIONS)
     }
 
-    /// Serves until `shutdown` resolves, and returns once the requests in flight have finished. Dropping the future
-    /// closes every connection at once.
-    pub async fn run(self, listener: Listener, shutdown: impl Future<Output = ()>) {
-        let (stop, stopped) = watch::channel(());
-        let stop = async move {
-            shutdown.await;
-            drop(stop);
-        };
-        tokio::join!(stop, self.run_until(listener, stopped));
-    }
-
-    /// Like [`run`](Self::run), until the sender of `stopped` is dropped. The box keeps the server's code out of the
-    /// calling crate.
+    /// Serves until the sender of `stopped` is dropped, and returns once the requests in flight have finished. Dropping the
+    /// future closes every connection at once. The box keeps the server's code out of the calling crate.
     #[inline(never)]
     pub fn run_until(self, listener: Listener, stopped: watch::Receiver<()>) -> BoxFuture<'static, ()> {
         Box::pin(self.accept(listener, stopped))
@@ -114,30 +108,27 @@ impl Server {
 
     async fn accept(self, listener: Listener, mut stopped: watch::Receiver<()>) {
         let server = Arc::new(self);
-        let mut connections = JoinSet::new();
-        let mut by_age = VecDeque::<AbortHandle>::new();
+        let (mut connections, mut slots) = (JoinSet::new(), Slots::default());
         let stop_signal = stopped.clone();
-        let admit = |stream, peer| {
+        let admit = |connections: &mut JoinSet<()>, slots: &mut Slots, stream, peer| {
             metrics::connections_changed(server.name, 1);
-            connection::serve(Arc::clone(&server), stream, peer, stop_signal.clone())
+            let activity = Arc::new(Activity::new());
+            let served =
+                connection::serve(Arc::clone(&server), stream, peer, Arc::clone(&activity), stop_signal.clone());
+            slots.insert(address_of(peer), activity, connections.spawn(served));
         };
         loop {
             tokio::select! {
                 biased;
                 _ = stopped.changed() => break,
-                Some(_) = connections.join_next() => metrics::connections_changed(server.name, -1),
+                Some(ended) = connections.join_next_with_id() => {
+                    slots.close(ended.map_or_else(|error| error.id(), |(task, ())| task));
+                    metrics::connections_changed(server.name, -1);
+                }
                 accepted = listener.accept() => match accepted {
-                    Ok(_) if !server.evicts_oldest && connections.len() >= server.max_connections => {
-                        let cause = format!("all {} connections are in use", server.max_connections);
-                        server.refused(Reason::ConnectionLimit, &cause);
-                    }
                     Ok((stream, peer)) => {
-                        let task = connections.spawn(admit(stream, peer));
-                        if server.evicts_oldest {
-                            by_age.retain(|task| !task.is_finished());
-                            by_age.push_back(task);
-                            let excess = by_age.len().saturating_sub(server.max_connections);
-                            by_age.drain(..excess).for_each(|task| task.abort());
+                        if slots.len() < server.max_connections || server.evict(&mut slots, peer) {
+                            admit(&mut connections, &mut slots, stream, peer);
                         }
                     }
                     Err(error) => {
@@ -153,15 +144,29 @@ impl Server {
             }
         }
         // Closing the listener would reset the connections in its backlog, whose clients may have sent their requests.
-        while connections.len() < server.max_connections
+        while slots.len() < server.max_connections
             && let Some(Ok((stream, peer))) = tokio::task::unconstrained(listener.accept()).now_or_never()
         {
-            connections.spawn(admit(stream, peer));
+            admit(&mut connections, &mut slots, stream, peer);
         }
         drop(listener);
         while connections.join_next().await.is_some() {
             metrics::connections_changed(server.name, -1);
         }
+    }
+
+    /// Frees a slot of a full listener for a connection from `peer`, and returns whether that has succeeded.
+    fn evict(&self, slots: &mut Slots, peer: Option<SocketAddr>) -> bool {
+        let cause = format!("all {} connections are in use", self.max_connections);
+        let Some(holder) = slots.evict_for(address_of(peer)) else {
+            self.refused(Reason::ConnectionLimit, &cause);
+            return false;
+        };
+        metrics::connection_refused(self.name, "limit");
+        if self.log.admits() {
+            tracing::warn!(listener = self.name, %holder, "closed a connection of the address that holds the most: {cause}");
+        }
+        true
     }
 
     fn refused(&self, reason: Reason, cause: &str) {

@@ -6,6 +6,9 @@ use axum::Router;
 use axum::routing::any;
 use http::StatusCode;
 
+/// The entries of the probes in an [`Index`](super::Index).
+pub const PROBE_PATHS: &[(&str, &str)] = &[("/healthcheck", "readiness"), ("/livez", "liveness")];
+
 /// Returns whether the process is ready for calls.
 pub type IsReady = Arc<dyn Fn() -> bool + Send + Sync>;
 

@@ -1,14 +1,13 @@
 //! The server's limits and TLS, over loopback and Unix sockets.
 
-use std::net::SocketAddr;
 use std::path::Path;
 
 use axum::routing::{get, post};
 use quorate_tls::issue::{Authority, Pair};
 use quorate_tls::{Role, Tls};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -17,14 +16,26 @@ use super::*;
 const GET: &str = "GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
 
 fn server() -> Server {
-    Server::new("test", Router::new().route("/", get(async || "hello")).route("/echo", post(async |b: String| b)), 8)
+    let router = Router::new().route("/", get(async || "hello")).route("/echo", post(async |body: String| body));
+    server_of(router.route("/unlisted", get(async || "hello")))
+}
+
+fn server_of(router: Router) -> Server {
+    Server::new("test", router, Index::default().with(&[("/", "a greeting"), ("/ec*", "an echo")]), 8)
 }
 
 /// Serves until the sender is dropped.
-async fn start(server: Server) -> (SocketAddr, oneshot::Sender<()>, JoinHandle<()>) {
-    let (listener, (stop, stopped)) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), oneshot::channel());
+async fn start(server: Server) -> (SocketAddr, watch::Sender<()>, JoinHandle<()>) {
+    let (listener, (stop, stopped)) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), watch::channel(()));
     let address = listener.local_addr().unwrap();
-    (address, stop, tokio::spawn(server.run(Listener::Tcp(listener), async { _ = stopped.await })))
+    (address, stop, tokio::spawn(server.run_until(Listener::Tcp(listener), stopped)))
+}
+
+/// Returns the near end of an in-memory connection from `peer`.
+fn connect(server: Arc<Server>, peer: &str, stopped: watch::Receiver<()>) -> DuplexStream {
+    let (near, far) = tokio::io::duplex(1 << 20);
+    tokio::spawn(connection::serve(server, Box::new(far), peer.parse().ok(), Arc::new(Activity::new()), stopped));
+    near
 }
 
 /// Sends `request`, and returns what arrives until the connection ends.
@@ -41,8 +52,8 @@ async fn ask(address: SocketAddr, request: &str) -> String {
 
 /// Serves one in-memory connection, and returns the answer and the seconds until the server closed it.
 async fn ask_slowly(request: &str) -> (String, u64) {
-    let ((near, far), (_stop, stopped), start) = (tokio::io::duplex(1 << 20), watch::channel(()), Instant::now());
-    tokio::spawn(connection::serve(Arc::new(server()), Box::new(far), None, stopped));
+    let ((_stop, stopped), start) = (watch::channel(()), Instant::now());
+    let near = connect(Arc::new(server()), "a socket", stopped);
     (exchange(near, request).await, start.elapsed().as_secs())
 }
 
@@ -66,30 +77,51 @@ async fn oversized_headers_get_431() {
     }
 }
 
-#[tokio::test]
-async fn connection_beyond_the_limit_is_closed() {
-    let (address, _stop, _) = start(Server { max_connections: 1, ..server() }).await;
-    let first = TcpStream::connect(address).await.unwrap();
-    assert_eq!(ask(address, GET).await, "");
-    assert!(exchange(first, GET).await.ends_with("hello"));
-    assert!(ask(address, GET).await.ends_with("hello"));
+#[tokio::test(start_paused = true)]
+async fn route_that_the_index_lacks_is_not_served() {
+    let (answer, _) = ask_slowly(&GET.replace("GET /", "GET /unlisted")).await;
+    assert!(
+        answer.starts_with("HTTP/1.1 404") && answer.ends_with("serves:\n/: a greeting\n/ec*: an echo\n"),
+        "{answer}"
+    );
 }
 
 #[tokio::test]
-async fn idle_connections_do_not_lock_out_a_probe() {
-    let (address, _stop, _) = start(Server { max_connections: 1, evicts_oldest: true, ..server() }).await;
+async fn full_listener_closes_an_idle_connection_but_not_the_callers_own_busy_one() {
+    let (address, _stop, _) = start(Server { max_connections: 1, ..server() }).await;
     let idle = TcpStream::connect(address).await.unwrap();
     assert!(ask(address, GET).await.ends_with("hello"));
     assert_eq!(exchange(idle, GET).await, "");
+
+    let mut busy = TcpStream::connect(address).await.unwrap();
+    let head =
+        "POST /echo HTTP/1.1\r\nHost: a\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n";
+    busy.write_all(head.as_bytes()).await.unwrap();
+    busy.read_u8().await.unwrap();
+    assert_eq!(ask(address, GET).await, "");
+    assert!(exchange(busy, "body").await.ends_with("body"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_address_takes_at_most_half_of_the_requests_in_flight() {
+    let (server, (_stop, stopped)) =
+        (Arc::new(Server { requests: PerAddressBudget::new(4), ..server() }), watch::channel(()));
+    let from = |peer| connect(Arc::clone(&server), peer, stopped.clone());
+    let mut unfinished = [from("192.0.2.1:1"), from("192.0.2.1:2")];
+    for near in &mut unfinished {
+        near.write_all(b"POST /echo HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n").await.unwrap();
+    }
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    assert!(exchange(from("192.0.2.1:3"), GET).await.starts_with("HTTP/1.1 503"));
+    assert!(exchange(from("192.0.2.2:1"), GET).await.ends_with("hello"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn unfinished_bodies_share_a_budget() {
     let (server, (_stop, stopped)) =
-        (Arc::new(Server { body_budget: Arc::new(Semaphore::new(1000)), ..server() }), watch::channel(()));
+        (Arc::new(Server { body_budget: PerAddressBudget::new(2000), ..server() }), watch::channel(()));
     let send_all_but_one_byte = async |length: usize| {
-        let (mut near, far) = tokio::io::duplex(1 << 20);
-        tokio::spawn(connection::serve(Arc::clone(&server), Box::new(far), None, stopped.clone()));
+        let mut near = connect(Arc::clone(&server), "192.0.2.1:1", stopped.clone());
         let head =
             format!("POST /echo HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", length + 1);
         near.write_all((head + &"x".repeat(length)).as_bytes()).await.unwrap();
@@ -101,15 +133,15 @@ async fn unfinished_bodies_share_a_budget() {
     assert!(refused.contains("too many large bodies are unfinished"), "{refused}");
     assert!(exchange(send_all_but_one_byte(caps::SMALL_BODY_BYTES).await, "!").await.ends_with("x!"));
     assert!(exchange(first, "!").await.ends_with("x!"));
-    assert_eq!(server.body_budget.available_permits(), 1000);
+    assert!(exchange(send_all_but_one_byte(caps::SMALL_BODY_BYTES + 1000).await, "!").await.ends_with("x!"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn stopping_server_answers_the_next_request_of_an_idle_connection() {
     const KEEP_ALIVE: &str = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
     for earlier in ["", KEEP_ALIVE] {
-        let ((mut near, far), (stop, stopped)) = (tokio::io::duplex(1 << 20), watch::channel(()));
-        tokio::spawn(connection::serve(Arc::new(server()), Box::new(far), None, stopped));
+        let (stop, stopped) = watch::channel(());
+        let mut near = connect(Arc::new(server()), "a socket", stopped);
         near.write_all(earlier.as_bytes()).await.unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
         drop(stop);
@@ -129,7 +161,7 @@ async fn shutdown_finishes_the_request_in_flight() {
         signals.1.notified().await;
         "finished"
     };
-    let (address, stop, running) = start(Server::new("test", Router::new().route("/", get(handler)), 8)).await;
+    let (address, stop, running) = start(server_of(Router::new().route("/", get(handler)))).await;
     let idle = TcpStream::connect(address).await.unwrap();
     let in_flight = tokio::spawn(ask(address, "GET / HTTP/1.1\r\nHost: a\r\n\r\n"));
     arrived.notified().await;
@@ -147,7 +179,8 @@ async fn unix_socket_replaces_only_an_abandoned_one() {
     let (socket, file) = (directory.path().join("socket"), directory.path().join("file"));
     drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
     std::fs::write(&file, "kept").unwrap();
-    let running = tokio::spawn(server().run(Listener::unix(&socket, "X").await.unwrap(), std::future::pending()));
+    let (_stop, stopped) = watch::channel(());
+    let running = tokio::spawn(server().run_until(Listener::unix(&socket, "X").await.unwrap(), stopped));
     assert!(Listener::unix(&socket, "X").await.is_err() && Listener::unix(&file, "X").await.is_err());
     assert!(exchange(UnixStream::connect(&socket).await.unwrap(), GET).await.ends_with("hello"));
     running.abort();
@@ -215,19 +248,4 @@ async fn certificate_is_reloaded_and_a_wrong_key_is_named() {
     std::fs::write(&files.key, &old.pair().key).unwrap();
     let error = Acceptor::load("tls", files).await.err().unwrap().to_string();
     assert!(error.contains("server.key does not match the first certificate in "), "{error}");
-}
-
-#[test]
-fn only_a_token_from_another_machine_counts_as_exposed() {
-    let server = Server::new("http", Router::new(), 1);
-    let is_exposed = |peer: &str, header: &str| {
-        let request = http::Request::builder().header(header, "Bearer secret").body(()).unwrap();
-        connection::plaintext_token_from(&server, peer.parse().ok(), &request).is_some()
-    };
-    assert!(is_exposed("192.0.2.7:1", "authorization"));
-    assert!(!is_exposed("192.0.2.7:1", "cookie"));
-    assert_eq!(
-        ["127.0.0.1:1", "[::ffff:127.0.0.1]:1", "a socket"].map(|peer| is_exposed(peer, "authorization")),
-        [false; 3]
-    );
 }

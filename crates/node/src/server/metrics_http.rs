@@ -29,6 +29,9 @@ use crate::caps;
 use crate::metrics::{Format, to_prometheus};
 use crate::mutex::locked;
 
+/// The paths that are served. The answer to any other lists them, and `tests/exposure` must classify each.
+const PATHS: [&str; 4] = ["/metrics", "/livez", "/healthz", "/readyz"];
+
 /// The answer to `GET /readyz`.
 pub(crate) enum Readiness {
     Ready,
@@ -68,7 +71,8 @@ impl<F: Fn() -> String> Page<F> {
 
     fn answer<B>(&self, request: &Request<B>, readiness: Option<Readiness>) -> Response<Full<Bytes>> {
         let plain = |status, text: &'static str| (status, "text/plain", Bytes::from(text));
-        let path = if request.method() == Method::GET { request.uri().path() } else { "" };
+        let path = request.uri().path();
+        let path = if request.method() == Method::GET && PATHS.contains(&path) { path } else { "" };
         let (status, kind, text) = match (path, readiness) {
             ("/metrics", _) => {
                 let accept = request.headers().get_all(ACCEPT).iter().filter_map(|header| header.to_str().ok());
@@ -79,7 +83,11 @@ impl<F: Fn() -> String> Page<F> {
             ("/readyz", Some(Readiness::NotReady(reason))) => {
                 (StatusCode::SERVICE_UNAVAILABLE, "text/plain; charset=utf-8", format!("not ready: {reason}\n").into())
             }
-            _ => plain(StatusCode::NOT_FOUND, "not found: only GET /metrics, /livez and /readyz are served\n"),
+            _ => (
+                StatusCode::NOT_FOUND,
+                "text/plain",
+                format!("not found: only GET of {} is served\n", PATHS.join(", ")).into(),
+            ),
         };
         let mut response = Response::new(Full::new(text));
         *response.status_mut() = status;

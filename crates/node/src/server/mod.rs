@@ -20,7 +20,6 @@ mod grpc;
 mod handshake;
 pub(crate) mod memory_budget;
 mod metrics_http;
-pub(crate) mod per_address;
 pub(crate) mod timeout;
 
 pub use file_limit::connection_limit;
@@ -28,3 +27,4 @@ pub use grpc::serve;
 pub(crate) use grpc::serve_with;
 pub use metrics_http::serve_metrics;
 pub(crate) use metrics_http::{Readiness, serve_metrics_and_probes};
+pub(crate) use quorate_http::per_address;

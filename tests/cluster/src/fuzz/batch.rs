@@ -13,7 +13,7 @@ use axum::Router;
 use axum::body::{Body, to_bytes};
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
-use quorate_gateway::http::{Api, Options};
+use quorate_http::api::{Api, Options};
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 

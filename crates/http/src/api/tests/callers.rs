@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use quorate_client::identity::Peer;
 use quorate_tls::issue::{Authority, CA_VALIDITY};
 use quorate_tls::{Role, Tls};
 use tokio::time::sleep;
 
-use super::super::{SetupError, caps};
+use super::super::{RemoteCallers, SetupError, caps};
 use super::*;
 
 #[tokio::test(start_paused = true)]
@@ -83,4 +84,35 @@ async fn token_is_not_sent_in_plaintext_and_no_certificate_is_lent() {
     let trust = Tls::from_ca_pem(authority.pair().certificate.as_str()).unwrap();
     options.trust = Some(trust.with_identity_pem(own.certificate.as_str(), own.key.as_str()).unwrap());
     assert!(matches!(Api::new(options), Err(SetupError::ClientCertificate)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn caller_on_another_machine_gets_only_what_it_has_authenticated_for() {
+    use RemoteCallers::{All, NoneInPlaintext, NoneUnverified, WithToken};
+    let (served, forbidden, unauthenticated) = ((200, ""), (403, "forbidden"), (401, "unauthenticated"));
+    for (remote_callers, peer, without_token, with_token) in [
+        (NoneInPlaintext, "192.0.2.7:1", forbidden, forbidden),
+        (NoneInPlaintext, "[::ffff:192.0.2.7]:1", forbidden, forbidden),
+        (NoneUnverified, "[2001:db8::7]:1", forbidden, forbidden),
+        (WithToken, "192.0.2.7:1", unauthenticated, served),
+        (All, "192.0.2.7:1", served, served),
+        (NoneInPlaintext, "127.0.0.2:1", served, served),
+        (NoneUnverified, "[::ffff:127.0.0.1]:1", served, served),
+        (WithToken, "[::1]:1", served, served),
+    ] {
+        let (fake, api) = start_with(&Options { remote_callers, ..Options::new(Vec::new()) });
+        let check = json!({ "policy": "open", "key": "alice" });
+        for (path, body) in [("/v1/check", check.clone()), ("/v1/batch", json!({ "calls": [{ "check": check }] }))] {
+            for (token, expected) in [(None, without_token), (Some("Bearer good"), with_token)] {
+                let mut request = Request::post(path).extension(Peer(peer.parse().unwrap()));
+                if let Some(token) = token {
+                    request = request.header("authorization", token);
+                }
+                let answer = send(&api, request.body(Body::from(body.to_string())).unwrap()).await;
+                assert_eq!(answer.outcome(), expected, "{remote_callers:?}, {peer}, {path}, {token:?}");
+            }
+        }
+        let allowed = [without_token, with_token].iter().filter(|outcome| **outcome == served).count();
+        assert_eq!(fake.nodes.granted("open", "alice"), 2 * allowed as u64);
+    }
 }

@@ -42,14 +42,11 @@ pub(super) fn serve(
     let is_fast = |node: &Node| node.member().is_none_or(|member| !member.fitness().delays_callers());
     let (node, watched) = (node.me.clone(), node.me.clone());
     let is_ready = Arc::new(move || node.upgrade().is_some_and(|node| node.is_serving() && is_fast(&node)));
-    let is_local = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
     let endpoints = vec![settings.advertise.clone()];
-    let api = Embedded::start(listener, endpoints, tls.certificates().cloned(), limits.http, is_ready)
-        .map_err(|error| error.to_string())?
-        .with_freshness(move || watched.upgrade().is_some_and(|node| node.is_up_to_date()));
+    let api =
+        Embedded::start(listener, endpoints, tls.certificates().cloned(), settings.insecure, limits.http, is_ready)
+            .map_err(|error| error.to_string())?
+            .with_freshness(move || watched.upgrade().is_some_and(|node| node.is_up_to_date()));
     tracing::info!(url = api.url(), "serving the HTTP API");
-    if !is_local && !tls.is_auth_required() {
-        tracing::warn!("anyone who can reach the HTTP API can use it without a token, with all rights");
-    }
     Ok(api)
 }

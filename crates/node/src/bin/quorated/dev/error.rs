@@ -22,6 +22,10 @@ pub(super) enum DevError {
     Listen { port: u16, source: io::Error },
     #[error("cannot serve the HTTP API on {address}: {source}; choose another port with --http, or pass --http off")]
     HttpListen { address: SocketAddr, source: io::Error },
+    #[error(
+        "--http is {0}, which is not loopback: anyone who reaches it would have all rights; pass --tls or --insecure"
+    )]
+    HttpExposed(SocketAddr),
     #[error(transparent)]
     HttpApi(#[from] quorate_http::embedded::StartError),
     #[error("{}", first_line(.0))]

@@ -17,7 +17,11 @@ use crate::report::print_notice;
 const DEFAULT_PORT: u16 = 8080;
 
 /// Opens the API's port, unless it is off.
-pub(super) async fn listen(flag: Option<Listen>, layout: &Layout) -> Result<Option<TcpListener>, DevError> {
+pub(super) async fn listen(
+    flag: Option<Listen>,
+    layout: &Layout,
+    may_leave_loopback: bool,
+) -> Result<Option<TcpListener>, DevError> {
     let bind = async |address: SocketAddr| {
         // The nodes do not listen yet.
         if (1..=layout.nodes).any(|number| layout.port(number) == address.port()) {
@@ -27,6 +31,9 @@ pub(super) async fn listen(flag: Option<Listen>, layout: &Layout) -> Result<Opti
     };
     match flag {
         Some(Listen::Off) => Ok(None),
+        Some(Listen::At(address)) if !address.ip().is_loopback() && !may_leave_loopback => {
+            Err(DevError::HttpExposed(address))
+        }
         Some(Listen::At(address)) => bind(address).await.map(Some),
         None => match bind(loopback(DEFAULT_PORT)).await {
             Ok(listener) => Ok(Some(listener)),
@@ -43,10 +50,11 @@ pub(super) fn serve(
     listener: TcpListener,
     layout: &Layout,
     certificates: Option<&Certificates>,
+    is_insecure: bool,
 ) -> Result<Embedded, DevError> {
     let tls = certificates.map(Certificates::server).transpose()?;
     let connections = connection_limit(quorate_http::caps::CONNECTIONS);
-    Ok(Embedded::start(listener, layout.addresses(), tls, connections, Arc::new(|| true))?)
+    Ok(Embedded::start(listener, layout.addresses(), tls, is_insecure, connections, Arc::new(|| true))?)
 }
 
 fn loopback(port: u16) -> SocketAddr {

@@ -68,6 +68,9 @@ pub(crate) struct DevArgs {
     /// The HTTP API's port or address, or `off` [default: 127.0.0.1:8080, or a free port if that is taken]
     #[arg(long, value_name = "ADDRESS")]
     http: Option<quorate_http::embedded::Listen>,
+    /// Allow a non-loopback --http without --tls, although anyone who reaches it then has all rights
+    #[arg(long)]
+    insecure: bool,
 }
 
 /// Runs the cluster until a stop signal arrives.
@@ -114,7 +117,7 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
     let directory = Directory::open(&args.data_dir, args.port, args.nodes)?;
     let (layout, is_resumed) = (directory.layout(), directory.is_resumed());
     layout.ports_are_free()?;
-    let listener = http::listen(args.http, &layout).await?;
+    let listener = http::listen(args.http, &layout, args.tls || args.insecure).await?;
     let certificates = Certificates::in_root(directory.root());
     if args.tls {
         certificates.issue(layout.nodes)?;
@@ -125,7 +128,8 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
     let admin = certificates.as_ref().map(Certificates::admin).transpose()?;
     let timekeeper = Admin::new(layout.addresses()).map_err(DevError::Client)?;
     let timekeeper = admin.iter().cloned().fold(timekeeper, Admin::tls);
-    let server = listener.map(|listener| http::serve(listener, &layout, certificates.as_ref())).transpose()?;
+    let server =
+        listener.map(|listener| http::serve(listener, &layout, certificates.as_ref(), args.insecure)).transpose()?;
     let start = |number| Child::start(&directory, number, &args.logging, is_resumed, certificates.as_ref());
     let mut children: Vec<Child> = (1..=layout.nodes).map(start).collect();
     let ready = tokio::select! {

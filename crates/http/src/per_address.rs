@@ -6,13 +6,11 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard};
-
-use crate::mutex::locked;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A pool of interchangeable units with a limit per address. Clones share the pool.
 #[derive(Clone, Debug)]
-pub(crate) struct PerAddressBudget(Arc<Mutex<State>>);
+pub struct PerAddressBudget(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
@@ -22,7 +20,7 @@ struct State {
 
 /// The units that one holder has taken from a [`PerAddressBudget`]. They are returned on drop.
 #[derive(Debug)]
-pub(crate) struct Allotment {
+pub struct Allotment {
     budget: PerAddressBudget,
     address: IpAddr,
     amount: usize,
@@ -30,35 +28,35 @@ pub(crate) struct Allotment {
 
 impl PerAddressBudget {
     /// Creates a pool of `total` units.
-    pub(crate) fn new(total: usize) -> PerAddressBudget {
+    pub fn new(total: usize) -> PerAddressBudget {
         PerAddressBudget(Arc::new(Mutex::new(State { free: total, held: HashMap::new() })))
     }
 
     /// Takes one unit for `address`, unless the address would then hold more units than remain free.
-    pub(crate) fn take(&self, address: IpAddr) -> Option<Allotment> {
+    pub fn take(&self, address: IpAddr) -> Option<Allotment> {
         let mut allotment = self.empty_allotment(address);
         allotment.resize(1).then_some(allotment)
     }
 
     /// Returns an allotment of zero units for `address`, which can grow with [`Allotment::resize`].
-    pub(crate) fn empty_allotment(&self, address: IpAddr) -> Allotment {
+    pub fn empty_allotment(&self, address: IpAddr) -> Allotment {
         Allotment { budget: self.clone(), address: network(address), amount: 0 }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        locked(&self.0)
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Allotment {
     /// Returns the address that the allotment belongs to; for IPv6, its /64 network.
-    pub(crate) fn address(&self) -> IpAddr {
+    pub fn address(&self) -> IpAddr {
         self.address
     }
 
     /// Resizes the allotment to `amount` units, and returns whether that succeeded. Shrinking always succeeds. Growing
     /// fails if the address would then hold more units than remain free.
-    pub(crate) fn resize(&mut self, amount: usize) -> bool {
+    pub fn resize(&mut self, amount: usize) -> bool {
         if amount == self.amount {
             return true;
         }
@@ -88,7 +86,7 @@ impl Drop for Allotment {
 
 /// Returns the owner of an allotment: an IPv4 address itself, or the /64 network of an IPv6 address, because one host
 /// usually controls a whole /64.
-fn network(address: IpAddr) -> IpAddr {
+pub(crate) fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address => address,
