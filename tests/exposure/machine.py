@@ -107,14 +107,18 @@ def request(
         return response.status, response.read().decode()
 
 
-def grpc(port: int, method: str, message: bytes = b"", ca: Path | None = None) -> int | None:
-    """Makes a gRPC call from outside, and returns its status, or `None` if it gets none."""
-    transport = ["--cacert", str(ca), "--http2"] if ca else ["--http2-prior-knowledge"]
-    options = ["--silent", "--noproxy", "*", "--dump-header", "-", "--output", "/dev/null", "--data-binary", "@-"]
+def grpc(port: int, method: str, message: bytes | None = None, ca: Path | None = None) -> int | None:
+    """Makes a gRPC call from outside, and returns its status, or `None` if it gets none.
+
+    A call that will be refused should have no message: curl drops an answer that arrives while it is sending.
+    """
+    options = ["--silent", "--noproxy", "*", "--dump-header", "-", "--output", "/dev/null"]
+    options += ["--request", "POST"] if message is None else ["--data-binary", "@-"]
+    options += ["--cacert", str(ca), "--http2"] if ca else ["--http2-prior-knowledge"]
     url = f"{'https' if ca else 'http'}://{ADDRESS}:{port}{method}"
     ended = subprocess.run(
-        ["curl", *options, *transport, "--header", "content-type: application/grpc", url],
-        input=len(message).to_bytes(5, "big") + message,
+        ["curl", *options, "--header", "content-type: application/grpc", url],
+        input=b"" if message is None else len(message).to_bytes(5, "big") + message,
         capture_output=True,
         timeout=WAIT_SECONDS,
         check=False,

@@ -90,7 +90,7 @@ def walk(ports: set[int], expected: Expected) -> None:
 def call(port: int, path: str, open_to: OpenTo, expected: Expected, ca: Path | None) -> None:
     match open_to:
         case OpenTo.ANYONE if port == GRPC:
-            assert grpc(port, path.replace("*", "Check"), ca=ca) == GRPC_OK, path
+            assert grpc(port, path.replace("*", "Check"), b"", ca) == GRPC_OK, path
         case OpenTo.ANYONE:
             status, text = request(port, path, ca=ca)
             assert status == 200, (port, path, status, text)
