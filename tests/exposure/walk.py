@@ -82,7 +82,7 @@ def walk(ports: set[int], expected: Expected) -> None:
         ca = expected.ca if port in (HTTP, GRPC, NODE_HTTP) else None
         status, index = request(port, "/no-such-route", ca=ca)
         listed = set(re.findall(r"/[^\s,]*" if port == NODE_METRICS else r"^/[^:]*", index, re.MULTILINE))
-        assert (status, listed) == (404, ROUTES[port].keys()), f"classify the routes of port {port}: {index}"
+        assert (status, listed) == (404, set(ROUTES[port])), f"classify the routes of port {port}: {index}"
         for path, open_to in ROUTES[port].items():
             call(port, path, open_to, expected, ca)
 
