@@ -92,7 +92,9 @@ class Quorate(Cluster):
         return self.wait_for("one node to lead all groups", self._gather_leaders)
 
     def start_gateway(self, first_endpoint: int) -> None:
-        self._spawn(GATEWAY, "quorate-gateway", QUORATE_ENDPOINTS=_endpoints(first_endpoint))
+        self._spawn(
+            GATEWAY, "quorate-gateway", QUORATE_ENDPOINTS=_endpoints(first_endpoint), QUORATE_GATEWAY_INSECURE="true"
+        )
 
     def leader(self) -> int | None:
         output = self._cli("cluster", "status", "-o", "json").stdout
