@@ -13,6 +13,19 @@ pub const CONTROL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 pub const CONTROL_CACHE_BYTES: u64 = 8 << 20;
 /// Free disk space that the control store requires before it writes: a few sled segments.
 pub const CONTROL_MIN_FREE_BYTES: u64 = 4 << 20;
+/// Time from an erasure until a node scrubs its disk. Each node waits one to five times this, so that a majority does not
+/// write snapshots at once.
+pub(crate) const SCRUB_DELAY: Duration = Duration::from_secs(3);
+/// Minimum time between two scrubs of a node, which bounds the cost of frequent erasures.
+pub(crate) const SCRUB_INTERVAL: Duration = Duration::from_secs(120);
+/// Time for which a scrub waits until the node's replicas hear from their leaders.
+pub(crate) const SCRUB_LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a scrub waits for one group's snapshot and purge, or for the rewriting of the log.
+pub(crate) const SCRUB_STEP_TIMEOUT: Duration = Duration::from_secs(300);
+/// Interval at which a scrub checks its progress.
+pub(crate) const SCRUB_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The same while the disk has no space for a log segment.
+pub(crate) const SCRUB_SPACE_INTERVAL: Duration = Duration::from_secs(20);
 /// Number of policy changes kept in the history.
 pub const POLICY_HISTORY: usize = 100;
 /// Maximum number of policy names in each list (added, changed, removed) of a history record.

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use quorate_core::{GroupId, Term};
+use quorate_core::{GroupId, Index, Term};
 use tokio::sync::oneshot;
 
 use super::Log;
@@ -85,7 +85,7 @@ impl GroupLog {
         let replaced =
             entries.first().filter(|first| state.marks.last.is_some_and(|last| first.id.index <= last.index));
         if let Some(first) = replaced {
-            let after = first.id.index.0.checked_sub(1).map(quorate_core::Index);
+            let after = first.id.index.0.checked_sub(1).map(Index);
             let after = after.and_then(|index| state.term_at(index).map(|term| EntryId { term, index }));
             self.truncate(&mut state, after)?;
         }
@@ -133,6 +133,20 @@ impl GroupLog {
         }
         let committed = state.marks.committed.max(state.marks.purged)?;
         entries.into_iter().take_while(|id| id.index <= committed.index).find(|id| !state.is_compatible_with(*id))
+    }
+
+    /// Returns the index from which this log provably differs from every log that has entry `id`: that of its first entry
+    /// up to `id` with a later term, or else that of `id`, if it has another entry there. Committed entries never count.
+    pub(crate) fn first_conflict_with(&self, id: EntryId) -> Option<Index> {
+        let state = self.group.lock();
+        if state.marks.committed >= Some(id) {
+            return None;
+        }
+        let conflicts = |index: &Index| {
+            state.term_at(*index).is_some_and(|term| term > id.term || (*index == id.index && term != id.term))
+        };
+        let end = state.marks.last?.index.min(id.index);
+        (0..=end.0).rev().map(Index).take_while(conflicts).last()
     }
 
     /// Clears the in-memory committed mark until it is saved again. Meanwhile only purged entries, which a snapshot

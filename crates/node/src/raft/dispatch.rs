@@ -39,6 +39,8 @@ enum DispatchError {
     WithholdingVotes,
     #[error("this node's disk hangs, so it could store neither a vote nor an entry")]
     DiskHung,
+    #[error("the entries of the append do not follow its previous entry one by one")]
+    NotConsecutive,
     #[error(transparent)]
     Message(#[from] MessageError),
     #[error(transparent)]
@@ -145,6 +147,7 @@ where
             Kind::PreVote if self.node_log().is_hung() => failed(DispatchError::DiskHung),
             Kind::Append => start_now(async move {
                 let mut request = AppendEntriesRequest::<TypeConfig>::decode(body)?;
+                ensure_consecutive(&request)?;
                 drop_foreign_commit(&mut request);
                 let entries = request.entries.iter().map(|entry| entry.log_id);
                 self.check_consistency(&request.vote, request.prev_log_id.into_iter().chain(entries))?;
@@ -199,6 +202,9 @@ where
             let (vote, meta) = (Vote::decode(snapshot.vote)?, SnapshotMeta::decode(snapshot.meta)?);
             self.check_consistency(&vote, meta.last_log_id)?;
             let handle = self.files().receive(meta.clone(), snapshot.length, snapshot.blocks).await?;
+            if let Some(last) = meta.last_log_id {
+                self.truncate_before_install(vote, last).await.map_err(DispatchError::raft)?;
+            }
             self.raft()
                 .install_full_snapshot(vote, Snapshot { meta, snapshot: handle })
                 .await
@@ -225,6 +231,19 @@ where
 fn transferring_leader(own: Vote, candidate: Vote) -> Option<Vote> {
     let is_previous_term = own.leader_id.term.checked_add(1) == Some(candidate.leader_id.term);
     (own.committed && is_previous_term).then_some(own)
+}
+
+/// Fails if the entries of `append` skip an index. openraft would acknowledge them, although nothing shows that the
+/// entries before them are the leader's.
+fn ensure_consecutive(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), DispatchError> {
+    let mut expected = append.prev_log_id.map_or(Some(0), |previous| previous.index.checked_add(1));
+    for entry in &append.entries {
+        if expected != Some(entry.log_id.index) {
+            return Err(DispatchError::NotConsecutive);
+        }
+        expected = entry.log_id.index.checked_add(1);
+    }
+    Ok(())
 }
 
 /// Removes an append's commit index if it is from a later term than the append.

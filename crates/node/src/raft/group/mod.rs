@@ -1,13 +1,14 @@
 //! One Raft group on this node: starting it, proposing to it, and stopping it.
 //!
-//! The submodules add leadership transfer, failover, heartbeats while idle, membership changes, log compaction and status
-//! reports to [`Group`].
+//! The submodules add leadership transfer, failover, heartbeats while idle, membership changes, log compaction, scrubbing and
+//! status reports to [`Group`].
 
 mod compaction;
 mod failover;
 mod idle;
 mod leadership;
 mod membership;
+mod scrub;
 mod status;
 
 use std::future::Future;
@@ -17,8 +18,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, Fatal};
+use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::impls::ProgressResponder;
+use openraft::raft::AppendEntriesRequest;
 use openraft::storage::{RaftSnapshotBuilder as _, RaftStateMachine};
 use openraft::{Config, Raft};
 use quorate_client::task;
@@ -38,7 +40,7 @@ use super::leader_lease::LeaderLease;
 use super::log_storage::LogStorage;
 use super::network::Peers;
 use super::runtime;
-use super::types::{LogId, Proposal, TypeConfig, Vote};
+use super::types::{LogId, Proposal, TypeConfig, Vote, log_id};
 use crate::clock::Clock;
 use crate::fitness::Ranking;
 use crate::log::{EntryId, GroupLog, Log};
@@ -289,6 +291,18 @@ where
             first
         });
         Err(Diverged(id))
+    }
+
+    /// Truncates the entries that conflict with a snapshot up to `last`, which the leader with `vote` has sent.
+    ///
+    /// openraft overlooks a conflict in a log that is shorter than the snapshot. For any other, it truncates too much,
+    /// even a committed membership. It handles an append correctly whose previous entry conflicts, so this sends it one.
+    pub(super) async fn truncate_before_install(&self, vote: Vote, last: LogId) -> Result<(), RaftError<TypeConfig>> {
+        let Some(index) = self.log.first_conflict_with(to_entry_id(last)) else { return Ok(()) };
+        let prev_log_id = Some(log_id(last.leader_id.term, index.0));
+        let append = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
+        // The answer is a conflict, or a higher vote, which refuses the snapshot too.
+        self.raft.append_entries(append).await.map(drop)
     }
 
     /// Returns a watch channel that receives the index at which the group's log conflicts with an entry committed on

@@ -12,7 +12,7 @@ use futures::{Stream, StreamExt, stream};
 use openraft::OptionalSend;
 use openraft::errors::LeaderChanged;
 use openraft::storage::{LeaderBoundedStreamError, LeaderBoundedStreamResult, RaftLogReader, RaftLogStorage};
-use quorate_core::NodeId;
+use quorate_core::{NodeId, Term};
 
 use super::codec::{from_entry_id, from_log, to_entry_id, to_log};
 use super::election_hold::ElectionHold;
@@ -46,14 +46,30 @@ impl LogStorage {
     /// The same goes for the purged mark that a replica recorded when it left this node, if the replica returns with
     /// state from the other nodes.
     ///
+    /// A snapshot is durable before Raft learns of it, so a crash can also leave it beside a shorter log that ends in a
+    /// later term, or beside a vote of an earlier term. openraft corrects neither, so this purges that log, and raises
+    /// that vote.
+    ///
     /// # Errors
     ///
     /// Fails if the log has failed, or if the group has lost the applied entry and since committed a different one at
-    /// its index.
+    /// or before its index.
     pub async fn reconcile_with_applied(&self, applied: Option<LogId>) -> io::Result<()> {
         let Some(applied) = applied else { return Ok(()) };
         let id = to_entry_id(applied);
-        if self.log.marks().purged.is_some_and(|purged| purged.index == id.index && purged < id) {
+        let marks = self.log.marks();
+        if marks.vote.map_or(Term(0), |vote| vote.term) < id.term {
+            let node = self.log.log().identity().node;
+            self.log.save_vote(Ballot { term: id.term, node, committed: false }).await?;
+        }
+        if marks.purged.is_some_and(|purged| purged.index == id.index && purged < id) {
+            return Ok(self.log.purge(id)?);
+        }
+        if marks.last.is_some_and(|last| last.index < id.index && last > id) {
+            if let Some(committed) = marks.committed.filter(|committed| *committed > id) {
+                return Err(lost_entry(applied, from_entry_id(committed)));
+            }
+            tracing::info!(group = self.log.id().0, %applied, "purging the log, which conflicts with the last applied entry");
             return Ok(self.log.purge(id)?);
         }
         let found = self.read(applied.index.saturating_sub(1), applied.index + 1, usize::MAX).await?;
@@ -61,10 +77,7 @@ impl LogStorage {
         let Some(logged) = found.last().map(|last| last.log_id).filter(conflicts) else { return Ok(()) };
         let is_committed = self.log.marks().committed.is_some_and(|committed| committed.index >= id.index);
         if logged > applied && is_committed {
-            return Err(io::Error::other(format!(
-                "this replica has applied entry {applied}, but its group has since committed {logged} at that index: \
-                 replace this node under a new ID; the other replicas have its data"
-            )));
+            return Err(lost_entry(applied, logged));
         }
         let before = found.iter().map(|entry| entry.log_id).find(|before| before.index < applied.index);
         let after = before.map(to_entry_id).or(self.log.marks().purged);
@@ -83,6 +96,13 @@ impl LogStorage {
         let entries = self.log.read(start..end, budget).await?;
         entries.into_iter().map(|entry| from_log(entry).map_err(io::Error::other)).collect()
     }
+}
+
+fn lost_entry(applied: LogId, committed: LogId) -> io::Error {
+    io::Error::other(format!(
+        "this replica has applied entry {applied}, but its group has since committed {committed} instead: replace this \
+         node under a new ID; the other replicas have its data"
+    ))
 }
 
 /// Converts a range of indexes to an inclusive start and an exclusive end.
@@ -181,7 +201,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let LeaderId { term, voted_for } = vote.leader_id;
-        let ballot = Ballot { term: quorate_core::Term(term), node: NodeId(voted_for.0), committed: vote.committed };
+        let ballot = Ballot { term: Term(term), node: NodeId(voted_for.0), committed: vote.committed };
         self.log.save_vote(ballot).await?;
         // The election timer has kept running during the sync, and is checked as soon as this returns.
         self.hold.extend(Duration::ZERO);

@@ -187,3 +187,15 @@ async fn reconcile_removes_entries_that_conflict_with_the_applied_one() {
         assert_eq!((state.last_purged_log_id, state.last_log_id), (expected, expected), "{applied:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn reconcile_keeps_a_shorter_log_whose_later_term_is_committed() {
+    let log = Builder { tail_bytes: 0 }.open(&MemoryDisk::new(1)).await;
+    let mut storage = LogStorage::new(log.group(GroupId(3)));
+    let blank = |(term, index)| Entry { log_id: log_id(term, index), payload: Payload::Blank };
+    storage.blocking_append([(1, 0), (3, 1)].map(blank)).await.unwrap();
+    storage.save_committed(Some(log_id(3, 1))).await.unwrap();
+    let problem = storage.reconcile_with_applied(Some(log_id(2, 6))).await.unwrap_err().to_string();
+    assert!(problem.contains("replace this node"), "{problem}");
+    assert_eq!(storage.get_log_state().await.unwrap().last_log_id, Some(log_id(3, 1)));
+}

@@ -42,7 +42,7 @@ use crate::caps;
 use crate::disk::{Disk, File, Files, ensure_free_space, ignore_not_found, is_data_loss, is_out_of_space};
 use crate::identity::ClusterId;
 use crate::mutex::locked;
-use crate::raft::types::SnapshotMeta;
+use crate::raft::types::{SnapshotMeta, log_id};
 use format::{BlockReader, BlockWriter, Header, corruption, is_corruption};
 use handle::{Shared, VerifiedFile};
 
@@ -306,6 +306,23 @@ impl SnapshotFiles {
         let remove = move |files: &dyn Files| {
             let names = this.names(files)?;
             // A job that has just written a snapshot may be removing the oldest one concurrently.
+            names.iter().try_for_each(|name| ignore_not_found(files.remove(&format!("{DIR}/{name}"))))?;
+            if names.is_empty() { Ok(()) } else { files.sync_dir(DIR) }
+        };
+        self.disk.run(remove).await
+    }
+
+    /// Durably removes the snapshots that end before `index`. The caller must have seen a later one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk fails.
+    pub(in crate::raft) async fn remove_before(&self, index: u64) -> io::Result<()> {
+        let this = self.clone();
+        let first_kept = self.name(&SnapshotMeta { last_log_id: Some(log_id(0, index)), ..SnapshotMeta::default() });
+        let remove = move |files: &dyn Files| {
+            let mut names = this.names(files)?;
+            names.retain(|name| *name < first_kept);
             names.iter().try_for_each(|name| ignore_not_found(files.remove(&format!("{DIR}/{name}"))))?;
             if names.is_empty() { Ok(()) } else { files.sync_dir(DIR) }
         };

@@ -1,5 +1,6 @@
 //! Tests of Raft groups on in-memory disks, whose nodes call each other directly instead of over a network.
 
+mod conflicts;
 mod elections;
 mod idle;
 
