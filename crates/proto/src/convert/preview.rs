@@ -1,18 +1,29 @@
 //! Describes what a change of a plan does, for nodes and for the fake cluster. Not part of the stable API.
 
 use quorate_core::reasons::Reason;
-use quorate_core::{Assign, AssignPreview, ChangeTime, OrderWarning, PolicyDefs, PolicyId, Refusal, Shard, Stamp};
+use quorate_core::{
+    Assign, AssignPreview, Assignment, ChangeTime, OrderWarning, PolicyDefs, PolicyId, Refusal, Shard, Stamp,
+    Subscription,
+};
 
 use super::subscription_to_wire;
 use crate::v1;
 
+/// A shard never gives this refusal, because its log may have such anchors.
+const UNUSED_ANCHOR: &str = "the anchor can have no effect, because the plan names no policy with a calendar, and a \
+    `window` counts from 1970; leave the anchor out, or give the policy a `calendar`";
+
 /// Returns the result that `command` would have in `shard` at `now`, and whether the shard would store anything.
 #[doc(hidden)]
 pub fn preview_to_wire(shard: &Shard, now: Stamp, command: &Assign) -> Result<(v1::PlanChangeResult, bool), Refusal> {
-    let previous = Some(subscription_to_wire(&shard.subscription(now, command)));
+    let before = shard.subscription(now, command);
+    let previous = Some(subscription_to_wire(&before));
     let (preview, warning) = shard.preview_with_warning(now, command);
     let mut warnings = Vec::from_iter(warning.map(order_warning));
     match preview {
+        Ok(preview) if adds_unused_anchor(shard.policy_defs(), &before, &preview.after) => {
+            Err(Refusal::Invalid(UNUSED_ANCHOR))
+        }
         Ok(preview) => {
             let current = Some(subscription_to_wire(&preview.after));
             warnings.splice(..0, effect_warnings(shard.policy_defs(), command, &preview));
@@ -25,6 +36,24 @@ pub fn preview_to_wire(shard: &Shard, now: Stamp, command: &Assign) -> Result<(v
         )),
         Err(refusal) => Err(refusal),
     }
+}
+
+/// Returns whether the key gets an anchor that neither its plan nor its scheduled one can use. One that it has already
+/// may stay, so that a subscription can pass through a plan without a calendar.
+fn adds_unused_anchor(policies: &PolicyDefs, before: &Subscription, after: &Subscription) -> bool {
+    let has_calendar = |assignment: &Assignment| {
+        policies.plan(&assignment.plan).any(|(policy, _)| policy.algorithm_for(assignment).calendar().is_some())
+    };
+    assignments(after).filter(|new| new.anchor.is_some()).any(|new| {
+        let is_kept = assignments(before).any(|old| old.anchor == new.anchor);
+        let is_used = assignments(after).any(|other| other.anchor == new.anchor && has_calendar(other));
+        !is_kept && !is_used
+    })
+}
+
+fn assignments(subscription: &Subscription) -> impl Iterator<Item = &Assignment> {
+    let next = subscription.scheduled.as_ref().and_then(|change| change.assignment.as_ref());
+    subscription.assignment.iter().chain(next)
 }
 
 fn order_warning(warning: OrderWarning) -> v1::PlanWarning {
@@ -69,16 +98,6 @@ fn effect_warnings(policies: &PolicyDefs, command: &Assign, preview: &AssignPrev
              such units under the old ones, make the change {advice}"
         );
         warn("usage_moved", policy, message);
-    }
-    if let Some(new) = command.change().assignment().filter(|new| new.anchor.is_some())
-        && policies.plan(&new.plan).all(|(policy, _)| policy.algorithm_for(new).calendar().is_none())
-    {
-        let message = format!(
-            "the anchor has no effect, because plan {} has no calendar window, and a `window` counts from 1970; use a \
-             calendar, and end a trial with a scheduled change",
-            new.plan
-        );
-        warn("anchor_unused", "", message);
     }
     warnings
 }

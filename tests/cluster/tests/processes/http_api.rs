@@ -408,10 +408,13 @@ async fn billing_token_manages_only_its_own_plans_overrides_and_usage() {
     let (client, acme) =
         (gateway.caller(&create_token(&admin, "app", &[]).await), json!({ "policy": "api", "key": "acme" }));
 
-    let pro = json!({ "key": "acme", "plan": "pro", "anchor": "2026-03-15T10:22:00Z" });
-    let assigned = billing.ok("plans/assign", &pro).await;
-    let message = assigned["warnings"][0]["message"].as_str().expect("the policy has no calendar for the anchor");
-    assert_eq!(assigned, json!({ "warnings": [{ "code": "anchor_unused", "message": message }] }));
+    let anchored = json!({ "key": "acme", "plan": "pro", "anchor": "2026-03-15T10:22:00Z" });
+    for route in ["plans/assign", "plans/sync"] {
+        let (_, refusal) = billing.post(route, &anchored).await;
+        assert!(refusal.to_string().contains("the plan names no policy with a calendar"), "{refusal}");
+    }
+    let pro = json!({ "key": "acme", "plan": "pro" });
+    assert_eq!(billing.ok("plans/assign", &pro).await["previous"], json!(null));
     let adjusted = client.keyed("a").ok("adjust", &json!({ "policy": "api", "key": "acme", "units": 1300 })).await;
     let peeked = client.ok("peek", &acme).await;
     assert_eq!(
