@@ -11,7 +11,7 @@ use quorate_proto::v1::AuditEntry;
 use tokio::sync::Notify;
 
 use crate::caps;
-use crate::control::audit::{KINDS, kind, truncate};
+use crate::control::audit::{KINDS, kind, truncate, without_quotes};
 use crate::control::backups::BACKUP_STORED;
 use crate::mutex::locked;
 
@@ -107,9 +107,18 @@ pub(crate) fn give_back_detail(units: i64) -> String {
     }
 }
 
-/// Writes an audit entry to the node's log.
+/// Returns whether the operator has asked for keys in the log, from which no erasure can remove them.
+pub(crate) fn logs_keys() -> bool {
+    tracing::enabled!(target: "key_text", tracing::Level::DEBUG)
+}
+
+/// Writes an audit entry to the node's log. Its key, and the caller's text about it, need [`logs_keys`].
 pub(crate) fn log_entry(entry: &AuditEntry) {
-    let AuditEntry { principal, address, action, target, key, detail, .. } = truncate(entry.clone());
+    let AuditEntry { principal, address, action, target, mut key, mut detail, .. } = truncate(entry.clone());
+    if !key.is_empty() && !logs_keys() {
+        key.clear();
+        detail = without_quotes(&detail).to_owned();
+    }
     // Strings are quoted, so that users' text cannot pose as another field.
     let text = |text: &str| (!text.is_empty()).then(|| escape::line(text).into_owned());
     tracing::info!(
@@ -202,6 +211,26 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+
+    #[test]
+    fn line_names_the_key_only_if_the_filter_asks_for_it() {
+        // With only one subscriber, tracing would cache that another test's thread has no interest in a statement.
+        let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+        let line = |filter: &str| {
+            let [action, key, detail] = ["override.set", "ann", "limit = 5, reason: for ann"].map(str::to_owned);
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let lines = tracing_subscriber::fmt().with_ansi(false).with_env_filter(filter);
+            tracing::subscriber::with_default(lines.with_writer(file.reopen().unwrap()).finish(), || {
+                log_entry(&AuditEntry { action, key, detail, ..AuditEntry::default() });
+            });
+            std::fs::read_to_string(file.path()).unwrap().split_once(" audit ").unwrap().1.trim().to_owned()
+        };
+        assert_eq!(line("info"), r#"action="override.set" detail="limit = 5""#);
+        assert_eq!(
+            line("info,key_text=debug"),
+            r#"action="override.set" key="ann" detail="limit = 5, reason: for ann""#
+        );
+    }
 
     #[test]
     fn flood_is_bounded_and_fully_counted() {

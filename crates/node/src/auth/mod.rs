@@ -34,7 +34,7 @@ mod tests;
 pub(crate) use self::advice::{CREDENTIALS_REFUSED, SEVERAL_PRINCIPALS};
 pub(crate) use crate::control::scope::Scope;
 pub(crate) use access::Access;
-pub(crate) use audit::{Action, block_detail, give_back_detail, log_entry, reset_detail};
+pub(crate) use audit::{Action, block_detail, give_back_detail, log_entry, logs_keys, reset_detail};
 pub(crate) use gate::{AuthMode, Gate};
 pub(crate) use rules::Permission;
 pub(crate) use sessions::SessionCipher;

@@ -28,9 +28,9 @@ pub(crate) const KINDS: usize = 6;
 /// The number of kinds before [`Feature::AUDIT_KINDS`], where the last of them also takes the entries of later kinds.
 const BASIC_KINDS: usize = 4;
 /// The start of a lot's quoted ID in a detail. It comes last, and an erasure cuts it off.
-pub(super) const LOT_LABEL: &str = "lot \"";
+const LOT_LABEL: &str = "lot \"";
 /// The same for an override's reason.
-pub(super) const REASON_LABEL: &str = "reason: ";
+const REASON_LABEL: &str = "reason: ";
 
 /// Returns the index of the entry's kind.
 pub(crate) fn kind(entry: &AuditEntry) -> usize {
@@ -38,6 +38,12 @@ pub(crate) fn kind(entry: &AuditEntry) -> usize {
     let is_billing = entry.action.starts_with("plan.") || entry.action.starts_with("credits.");
     let action = if is_billing { "override." } else { &entry.action };
     PREFIXES.iter().take_while(|prefix| !action.starts_with(**prefix)).count()
+}
+
+/// Returns the detail of an entry about a key without the caller's own text, which may quote the key.
+pub(crate) fn without_quotes(detail: &str) -> &str {
+    let end = [LOT_LABEL, REASON_LABEL].into_iter().filter_map(|label| detail.find(label)).min();
+    detail[..end.unwrap_or(detail.len())].trim_end_matches([',', ';', ' '])
 }
 
 /// Removes the credentials, which only a command needs.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use quorate_core::PolicyId;
 use quorate_proto::v1::{AuditEntry, ErasedKey};
 
-use super::audit::{LOT_LABEL, REASON_LABEL};
+use super::audit::without_quotes;
 use super::scope::Scope;
 use super::state::ControlState;
 use crate::caps;
@@ -53,9 +53,14 @@ impl ControlState {
         }
     }
 
-    /// Appends `entries` without the keys that have been erased since their actions, and drops old erasures.
-    pub(super) fn append_audit(&mut self, mut entries: Vec<AuditEntry>) {
-        for entry in &mut entries {
+    /// Returns the ID and the time of the newest erasure that is remembered. Together they identify it.
+    pub(crate) fn newest_erasure(&self) -> Option<(u64, i64)> {
+        self.erasures.back().map(|erasure| (erasure.id, erasure.at_us))
+    }
+
+    /// Removes the keys from `entries` that have been erased since their actions.
+    pub(crate) fn remove_erased_keys(&self, entries: &mut [AuditEntry]) {
+        for entry in entries {
             let Some(hash) = self.hash_of_entry(entry) else { continue };
             let started_us = entry.at_us.saturating_sub(caps::ERASURE_GRACE.0);
             let mut later = self.erasures.iter().filter(|it| it.hash == hash && it.at_us >= started_us);
@@ -63,6 +68,11 @@ impl ControlState {
                 remove_key(entry);
             }
         }
+    }
+
+    /// Appends `entries` without their erased keys, and drops old erasures.
+    pub(super) fn append_audit(&mut self, mut entries: Vec<AuditEntry>) {
+        self.remove_erased_keys(&mut entries);
         let oldest_us = entries.first().map_or(i64::MIN, |entry| entry.at_us.saturating_sub(caps::ERASURE_TTL.0));
         while self.erasures.front().is_some_and(|erasure| erasure.at_us < oldest_us) {
             Arc::make_mut(&mut self.erasures).pop_front();
@@ -89,8 +99,7 @@ impl ControlState {
 
 /// Removes the key, and the caller's text in the detail, which may quote the key in any spelling.
 fn remove_key(entry: &mut AuditEntry) {
-    let end = [LOT_LABEL, REASON_LABEL].into_iter().filter_map(|label| entry.detail.find(label)).min();
-    let kept = entry.detail[..end.unwrap_or(entry.detail.len())].trim_end_matches([',', ';', ' ']);
+    let kept = without_quotes(&entry.detail);
     entry.detail = if kept.is_empty() { "key erased".to_owned() } else { format!("{kept}; key erased") };
     entry.key = String::new();
 }

@@ -228,6 +228,29 @@ impl Log {
         }
     }
 
+    /// Moves the live entries to new segments, and returns once no segment is left that has an entry which was purged or
+    /// truncated before the call. Appends go on meanwhile. On a disk without space for a segment, only this call waits.
+    ///
+    /// # Errors
+    /// Fails if the log has failed or is closed.
+    pub(crate) async fn rewrite(&self) -> Result<(), LogError> {
+        let shared = self.shared();
+        // A purged entry may still be queued.
+        self.group(GroupId::CONTROL).flush().await?;
+        let (_, newest) = shared.segments.span();
+        while shared.segments.span().0 <= newest {
+            {
+                let queue = shared.queue.lock();
+                queue.ensure_open()?;
+                // A repeat makes the writer look for space again.
+                shared.queue.push(queue, Request::Retire(newest));
+            }
+            let delay = if self.is_out_of_space() { caps::SCRUB_SPACE_INTERVAL } else { caps::SCRUB_POLL_INTERVAL };
+            tokio::time::sleep(delay).await;
+        }
+        Ok(())
+    }
+
     /// Returns the histogram of sync durations.
     pub fn sync_times(&self) -> DurationHistogram {
         self.0.0.counters.sync_times.clone()

@@ -15,6 +15,7 @@ use tokio::time::{Instant, Sleep};
 use super::entry::{Ballot, Entry, EntryId};
 use super::error::LogError;
 use super::group::Group;
+use super::record::SegmentId;
 use crate::mutex::locked;
 
 /// A callback that is called once with the result of a request.
@@ -43,6 +44,8 @@ pub(crate) enum Request {
     },
     /// Writes and syncs a `Mark` record, to measure the disk.
     Probe,
+    /// Makes the writer leave and free all segments up to this one, however much of them is live.
+    Retire(SegmentId),
     /// Writes nothing, and completes once all earlier requests are durable.
     Flush {
         done: Done,
@@ -90,7 +93,7 @@ impl Request {
             Request::Append { done, .. } | Request::Vote { done, .. } | Request::Flush { done } => {
                 done(Err(error.clone()));
             }
-            Request::Purge { .. } | Request::Truncate { .. } | Request::Probe => {}
+            Request::Purge { .. } | Request::Truncate { .. } | Request::Probe | Request::Retire(_) => {}
         }
     }
 }

@@ -54,6 +54,13 @@ impl Segments {
         (segments.len() > 1).then(|| (*id, segment.clone()))
     }
 
+    /// Returns the numbers of the oldest and the newest segment.
+    pub(crate) fn span(&self) -> (SegmentId, SegmentId) {
+        let segments = self.lock();
+        let id = |entry: Option<(&SegmentId, _)>| entry.map_or_else(SegmentId::default, |(id, _)| *id);
+        (id(segments.first_key_value()), id(segments.last_key_value()))
+    }
+
     /// Returns the number of segments, their total bytes, and their live bytes.
     pub(crate) fn totals(&self) -> (u64, u64, u64) {
         let segments = self.lock();

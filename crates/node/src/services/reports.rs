@@ -16,6 +16,7 @@ use quorate_proto::v1;
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::auth::logs_keys;
 use crate::caps;
 use crate::mutex::locked;
 
@@ -83,9 +84,10 @@ impl State {
         self.recovers_at = Some(recovers_at);
         let not_logged_before = std::mem::take(&mut self.unlogged);
         let receipt = report.receipt.unwrap_or_default();
+        let note = if logs_keys() { &report.note } else { without_key(&report.note) };
         tracing::info!(
             policies = report.policies.join(" "),
-            note = %escape::line(&report.note),
+            note = %escape::line(note),
             shard = receipt.shard,
             term = receipt.term,
             index = receipt.index,
@@ -94,6 +96,20 @@ impl State {
             "a caller reported a denial as a false positive"
         );
     }
+}
+
+/// Returns `note` without the `key="…"` that clients put before it, in which a backslash escapes the next character.
+fn without_key(note: &str) -> &str {
+    let Some(quoted) = note.strip_prefix("key=\"") else { return note };
+    let mut rest = quoted.chars();
+    while let Some(next) = rest.next() {
+        match next {
+            '"' => break,
+            '\\' => _ = rest.next(),
+            _ => {}
+        }
+    }
+    rest.as_str().trim_start()
 }
 
 #[cfg(test)]
@@ -105,6 +121,12 @@ mod tests {
     fn report(policies: &[&str]) -> v1::FalsePositiveReport {
         let policies = policies.iter().map(|name| (*name).to_owned()).collect();
         v1::FalsePositiveReport { policies, ..Default::default() }
+    }
+
+    #[test]
+    fn note_loses_only_its_key() {
+        let notes = [r#"key="a\" b\\" case "1""#, r#"key="ann""#, r#"key="cut off"#, "no key"];
+        assert_eq!(notes.map(without_key), [r#"case "1""#, "", "", "no key"]);
     }
 
     fn in_force(version: u64, names: &[&str]) -> PolicySet {

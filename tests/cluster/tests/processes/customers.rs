@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::HashMap;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::TryFutureExt as _;
@@ -12,7 +13,7 @@ use quorate_core::{Anchor, ChangeTime, NextPlan, Subscription};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::health::{agree, healthy};
 use quorate_tests::harness::operator::apply;
-use quorate_tests::wait::until_ok;
+use quorate_tests::wait::{until, until_ok};
 
 use crate::backup::quorate;
 use crate::credits::{audited, leader};
@@ -109,6 +110,60 @@ async fn syncs_converge_across_a_failover_and_an_erasure_after_a_split_leaves_no
     agree(&admin).await;
 }
 
+/// Returns the files under `path` that have the key's text.
+fn files_with_key(path: &Path) -> Vec<PathBuf> {
+    if let Ok(entries) = std::fs::read_dir(path) {
+        return entries.flatten().flat_map(|entry| files_with_key(&entry.path())).collect();
+    }
+    // A running node may have deleted the file.
+    let bytes = std::fs::read(path).unwrap_or_default();
+    Vec::from_iter(String::from_utf8_lossy(&bytes).contains(KEY).then(|| path.to_owned()))
+}
+
+async fn assert_scrubbed(cluster: &Cluster, node: usize) {
+    let is_done = || async { cluster.log(node).contains("removed the text of erased keys").then_some(()) };
+    until("the node has scrubbed its data directory", is_done).await;
+    assert_eq!(files_with_key(&cluster.data_directory(node)), [] as [PathBuf; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn erased_key_leaves_every_data_directory_and_is_in_no_audit_line() {
+    let mut cluster = Cluster::start_with(3, &["--log-segment-bytes", "1048576"]);
+    let admin = cluster.init(Some(1)).await;
+    apply(&admin, POLICIES).await;
+    Box::pin(create_customer(&cluster, &admin)).await;
+    output(&cluster, &format!("false-positive wallet {KEY} --note case-4711"));
+    admin.credits_change("wallet", CreditChange::add("bob", "order", 70)).await.expect("the lot is added");
+    // Both halves of a split start with the key, so both have a snapshot with its text.
+    let status = admin.status().await.expect("the status");
+    let (shard, child) = (status.shards[0].id, status.next_shard());
+    until_ok("the shard is split", || admin.shard_split(shard, child).map_err(|it| it.to_string())).await;
+    agree(&admin).await;
+    for node in 0..3 {
+        let files = format!("{:?}", files_with_key(&cluster.data_directory(node)));
+        assert!(["/log/", "/snapshots/", "/control/"].iter().all(|part| files.contains(part)), "{files}");
+    }
+
+    // One node misses the erasure, and must not hold up the others.
+    cluster.kill(2);
+    until_ok("the key is erased", || admin.erase_forced(KEY).map_err(|it| it.to_string())).await;
+    for node in 0..2 {
+        assert_scrubbed(&cluster, node).await;
+    }
+    cluster.restart(2);
+    assert_scrubbed(&cluster, 2).await;
+
+    (0..3).for_each(|node| cluster.kill(node));
+    (0..3).for_each(|node| cluster.restart(node));
+    agree(&admin).await;
+    assert_eq!(Nodes::new(&cluster.endpoints()).check("wallet", "bob", 10).await.credits, Some(60));
+    let logs = Vec::from_iter((0..3).map(|node| cluster.log(node))).concat();
+    assert!(logs.contains("note=case-4711") && logs.contains(r#"audit action="override.set""#), "{logs}");
+    // A recovery after a restore needs the key of each purchase.
+    let mut named = logs.lines().filter(|line| line.contains(KEY) && !line.contains("credit_log"));
+    assert_eq!(named.next(), None);
+}
+
 const DAILY: &str = r#"
 policy = [{ name = "daily", algorithm = "fixed_window", limit = 5, calendar = "day" }]
 plan = [{ name = "basic", limits.daily.limit = 10 }, { name = "pro", limits.daily.limit = 20 }]
@@ -150,4 +205,38 @@ async fn sync_that_commits_after_its_period_has_ended_reports_the_next_end() {
         }
     }
     assert!(scheduled >= 8, "{scheduled}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_anchor_needs_a_plan_with_a_calendar() {
+    let cluster = Cluster::start(1);
+    let admin = cluster.init(Some(1)).await;
+    let policies = r#"
+        policy = [
+            { name = "daily", algorithm = "fixed_window", limit = 5, calendar = "day" },
+            { name = "burst", algorithm = "fixed_window", limit = 5, window = "30d" },
+        ]
+        plan = [{ name = "free", limits.burst.limit = 10 }, { name = "pro", limits.daily.limit = 20 }]
+    "#;
+    apply(&admin, policies).await;
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(file.path(), "key,plan,anchor\nb,pro,2026-03-15\na,free,2026-03-15\n")
+        .expect("a file can be written");
+    for command in [
+        "plan assign a free --anchor 2026-03-15",
+        "plan assign a free --anchor 2026-03-15 --at 4000000000",
+        "plan sync a free --anchor 2026-03-15",
+        "plan sync a pro --next free --next-anchor 2026-03-15 --at 4000000000",
+        &format!("plan import {}", file.path().display()),
+    ] {
+        let refused = quorate(&cluster, &Vec::from_iter(command.split(' ')));
+        assert!(refused.code != 0 && refused.stderr.contains("no policy with a calendar"), "{command}: {refused:?}");
+    }
+    assert!(admin.plan_subscriptions(None, None).await.expect("the keys are listed").items.is_empty());
+
+    // The next plan can use the anchor, and a webhook repeats it after a downgrade.
+    output(&cluster, "plan sync a free --anchor 2026-03-15 --next pro --at 4000000000");
+    output(&cluster, "plan sync b pro --anchor 2026-03-15");
+    output(&cluster, "plan sync b free --anchor 2026-03-15");
+    assert!(output(&cluster, "plan sync b pro").starts_with("b: plan pro, anchor 2026-03-15"));
 }

@@ -40,7 +40,7 @@ async fn false_positive_reports_are_summed_over_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tool_reports_a_false_positive_with_its_key_and_note() {
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_with(1, &["--logging-level", "info,key_text=debug"]);
     let admin = init_cluster(cluster.endpoints(), Some(1)).await;
     apply(&admin, &yearly("yearly", 1)).await;
     let endpoints = cluster.endpoints().join(",");

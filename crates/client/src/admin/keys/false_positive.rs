@@ -20,7 +20,7 @@ impl Admin {
     #[doc(hidden)]
     pub const NOTE_BYTES: usize = REPORT_NOTE_BYTES / 2;
 
-    /// Reports that `policy` has denied `key` wrongly. A node counts the report, and logs the key and the note. No limit
+    /// Reports that `policy` has denied `key` wrongly. A node counts the report, and logs the note. No limit
     /// changes. It needs the same rights as [`Client::report_false_positive`](crate::Client::report_false_positive).
     ///
     /// A repeat counts again, so the call is not retried once a node may have received it.

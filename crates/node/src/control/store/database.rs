@@ -36,6 +36,13 @@ use crate::mutex::locked;
 /// The production [`ControlStore`], backed by sled.
 pub struct SledControlStore {
     path: PathBuf,
+    /// `None` after a rewrite that has failed or was interrupted.
+    pub(super) open: tokio::sync::Mutex<Option<Database>>,
+}
+
+/// An open sled database.
+pub(super) struct Database {
+    path: PathBuf,
     pub(super) database: sled::Db,
     file: Arc<std::fs::File>,
     /// Its lock also serializes commits, because each one updates the hash sum that the previous one wrote.
@@ -128,6 +135,39 @@ impl SledControlStore {
         Self::try_open(path).await?.load().await
     }
 
+    pub(super) async fn try_open(path: &Path) -> Result<Self, StoreError> {
+        let open = Some(Database::open(path).await?).into();
+        Ok(SledControlStore { path: path.to_owned(), open })
+    }
+
+    fn interrupted(&self) -> StoreError {
+        StoreError::Interrupted(self.path.clone())
+    }
+}
+
+#[async_trait]
+impl ControlStore for SledControlStore {
+    async fn load(&self) -> Result<Parts, StoreError> {
+        self.open.lock().await.as_ref().ok_or_else(|| self.interrupted())?.load().await
+    }
+
+    async fn commit(&self, changes: BTreeMap<String, Option<Bytes>>) -> Result<(), StoreError> {
+        self.open.lock().await.as_ref().ok_or_else(|| self.interrupted())?.commit(changes).await
+    }
+
+    async fn rewrite(&self) -> Result<(), StoreError> {
+        let mut open = self.open.lock().await;
+        let old = open.take().ok_or_else(|| self.interrupted())?;
+        let parts = old.load().await?;
+        old.remove().await?;
+        let new = Database::open(&self.path).await?;
+        new.commit(parts.into_iter().map(|(name, part)| (name, Some(part))).collect()).await?;
+        *open = Some(new);
+        Ok(())
+    }
+}
+
+impl Database {
     /// Waits until the disk has enough free space for a commit.
     async fn wait_for_space(&self) -> Result<(), StoreError> {
         let mut reported = false;
@@ -149,7 +189,7 @@ impl SledControlStore {
         }
     }
 
-    pub(super) async fn try_open(path: &Path) -> Result<Self, StoreError> {
+    async fn open(path: &Path) -> Result<Self, StoreError> {
         let path = path.to_owned();
         let at = path.clone();
         blocking(&at, move || {
@@ -165,14 +205,33 @@ impl SledControlStore {
             let sync_failed = |source| StoreError::Sync { path: path.clone(), source };
             let blobs = files::sync_all(&path).map_err(sync_failed)?;
             let file = std::fs::File::open(path.join(files::LOG)).map_err(sync_failed)?;
-            Ok(SledControlStore { path, database, file: Arc::new(file), blobs: Arc::new(Mutex::new(blobs)) })
+            Ok(Database { path, database, file: Arc::new(file), blobs: Arc::new(Mutex::new(blobs)) })
         })
         .await
     }
-}
 
-#[async_trait]
-impl ControlStore for SledControlStore {
+    /// Closes the database, and deletes its files.
+    async fn remove(self) -> Result<(), StoreError> {
+        self.wait_for_space().await?;
+        let path = self.path.clone();
+        blocking(&path, move || {
+            drop(self);
+            Ok(())
+        })
+        .await?;
+        // Until they release the lock, sled's threads may delete blobs, whose names the next database will use again.
+        let deadline = Instant::now() + caps::CONTROL_LOCK_TIMEOUT;
+        while Instant::now() < deadline {
+            let store = path.clone();
+            if !blocking(&path, move || Ok(files::is_open(&store))).await? {
+                break;
+            }
+            sleep(caps::CONTROL_LOCK_TIMEOUT / 100).await;
+        }
+        let store = path.clone();
+        blocking(&path, move || files::remove(&store).map_err(|source| StoreError::Sync { path: store, source })).await
+    }
+
     async fn load(&self) -> Result<Parts, StoreError> {
         let (path, database) = (self.path.clone(), self.database.clone());
         blocking(&self.path, move || {

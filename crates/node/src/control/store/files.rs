@@ -108,6 +108,18 @@ pub(super) fn set_aside(store: &Path) -> io::Result<()> {
     sync(store)
 }
 
+/// Deletes a database, and any damaged one that was set aside.
+pub(super) fn remove(store: &Path) -> io::Result<()> {
+    set_aside(store)?;
+    fs::remove_dir_all(store.join(DAMAGED))?;
+    sync(store)
+}
+
+/// Returns whether a database is still open, in this process or another.
+pub(super) fn is_open(store: &Path) -> bool {
+    File::open(store.join(LOG)).is_ok_and(|log| matches!(log.try_lock(), Err(fs::TryLockError::WouldBlock)))
+}
+
 /// Copies a database into the existing directory `to`. A missing database is copied as an empty one.
 pub(super) fn copy(store: &Path, to: &Path) -> io::Result<()> {
     for (from, to) in [(store.to_owned(), to.to_owned()), (store.join(BLOBS), to.join(BLOBS))] {

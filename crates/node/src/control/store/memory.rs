@@ -37,4 +37,9 @@ impl ControlStore for MemoryControlStore {
         }
         Ok(())
     }
+
+    async fn rewrite(&self) -> Result<(), StoreError> {
+        // Memory keeps no earlier values.
+        Ok(())
+    }
 }

@@ -135,6 +135,12 @@ pub trait ControlStore: Send + Sync + fmt::Debug {
     /// # Errors
     /// Fails if the database or the disk fails, or a part is too large. The change may or may not have been applied.
     async fn commit(&self, changes: BTreeMap<String, Option<Bytes>>) -> Result<(), StoreError>;
+    /// Writes the parts to new files, and deletes the old ones, which may hold earlier values. Commits wait meanwhile.
+    /// A crash can leave the store empty or damaged.
+    ///
+    /// # Errors
+    /// Fails if the database or the disk fails. The store is then unusable.
+    async fn rewrite(&self) -> Result<(), StoreError>;
 }
 
 /// Rejects a commit that contains an oversized part.

@@ -12,6 +12,36 @@ fn changes(pairs: &[(&str, Option<&'static [u8]>)]) -> BTreeMap<String, Option<B
     pairs.iter().map(|(name, value)| ((*name).to_owned(), value.map(Bytes::from_static))).collect()
 }
 
+fn sled_of(store: &SledControlStore) -> sled::Db {
+    store.open.try_lock().unwrap().as_ref().unwrap().database.clone()
+}
+
+#[tokio::test]
+async fn rewrite_keeps_the_parts_and_no_earlier_value() {
+    fn has_text(path: &Path) -> bool {
+        match std::fs::read_dir(path) {
+            Ok(mut entries) => entries.any(|entry| has_text(&entry.unwrap().path())),
+            Err(_) => std::fs::read(path).unwrap().windows(15).any(|window| window == b"ann@example.org"),
+        }
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("control");
+    let store = SledControlStore::open(&path).await.unwrap();
+    store.commit(changes(&[("a", Some(b"ann@example.org")), ("b", Some(b"2"))])).await.unwrap();
+    store.commit(changes(&[("a", Some(b"1"))])).await.unwrap();
+    std::fs::create_dir(path.join(files::DAMAGED)).unwrap();
+    std::fs::copy(path.join(files::LOG), path.join(files::DAMAGED).join(files::LOG)).unwrap();
+    assert!(has_text(&path.join(files::LOG)));
+
+    store.rewrite().await.unwrap();
+    assert!(!has_text(&path));
+    store.commit(changes(&[("c", Some(b"3"))])).await.unwrap();
+    drop(store);
+    let parts = SledControlStore::open(&path).await.unwrap().load().await.unwrap();
+    let parts: Vec<_> = parts.iter().map(|(name, part)| (name.as_str(), &part[..])).collect();
+    assert_eq!(parts, [("a", &b"1"[..]), ("b", b"2"), ("c", b"3")]);
+}
+
 #[tokio::test]
 async fn commits_survive_reopening() {
     let directory = tempfile::tempdir().unwrap();
@@ -52,8 +82,8 @@ async fn read_copy_reads_the_store_without_opening_it() {
     let parts = store.load().await.unwrap();
     // Reading a copy works even while the store is open and locked.
     assert_eq!(SledControlStore::read_copy(&path, &copy_dir).await.unwrap(), Some(parts));
-    store.database.insert("a", vec![2]).unwrap();
-    store.database.flush().unwrap();
+    sled_of(&store).insert("a", vec![2]).unwrap();
+    sled_of(&store).flush().unwrap();
     assert_eq!(SledControlStore::read_copy(&path, &copy_dir).await.unwrap(), None, "a corrupt store reads as None");
     assert!(path.exists() && !copy_dir.exists());
 }
@@ -78,10 +108,10 @@ async fn any_flipped_bit_in_a_part_is_detected() {
     let path = directory.path().join("control");
     let store = SledControlStore::open(&path).await.unwrap();
     store.commit(changes(&[("policies", Some(b"all of them"))])).await.unwrap();
-    let mut sealed = store.database.get("policies").unwrap().unwrap().to_vec();
+    let mut sealed = sled_of(&store).get("policies").unwrap().unwrap().to_vec();
     for bit in 0..sealed.len() * 8 {
         sealed[bit / 8] ^= 1 << (bit % 8);
-        store.database.insert("policies", &sealed[..]).unwrap();
+        sled_of(&store).insert("policies", &sealed[..]).unwrap();
         let error = store.load().await.unwrap_err();
         assert!(matches!(&error, StoreError::Damaged { part, .. } if part == "policies"), "bit {bit}: {error}");
         sealed[bit / 8] ^= 1 << (bit % 8);
@@ -157,11 +187,11 @@ async fn part_from_an_older_commit_is_detected() {
     let path = directory.path().join("control");
     let store = SledControlStore::open(&path).await.unwrap();
     store.commit(changes(&[("a", Some(b"1")), ("b", Some(b"1"))])).await.unwrap();
-    let before = store.database.get("a").unwrap().unwrap();
+    let before = sled_of(&store).get("a").unwrap().unwrap();
     store.commit(changes(&[("a", Some(b"2")), ("b", Some(b"2"))])).await.unwrap();
-    store.database.insert("a", before).unwrap();
+    sled_of(&store).insert("a", before).unwrap();
     assert!(matches!(store.load().await, Err(StoreError::Mixed(_))));
-    store.database.remove("a").unwrap();
+    sled_of(&store).remove("a").unwrap();
     assert!(matches!(store.load().await, Err(StoreError::Mixed(_))));
 }
 
@@ -171,7 +201,7 @@ async fn store_with_blobs(path: &Path) -> (SledControlStore, Vec<Parts>) {
     for round in 0..12_u8 {
         let part = |part: u8| (format!("part{part}"), Some(Bytes::from(vec![round ^ part; 40 << 10])));
         store.commit((0..5).map(part).collect()).await.unwrap();
-        let synced = crate::mutex::locked(&store.blobs).0.clone();
+        let synced = crate::mutex::locked(&store.open.try_lock().unwrap().as_ref().unwrap().blobs).0.clone();
         assert!(blob_names(path).is_subset(&synced), "commit {round} left a blob unsynced");
         states.push(store.load().await.unwrap());
     }

@@ -227,3 +227,47 @@ async fn reads_succeed_while_segments_are_deleted() {
     }
     reader.await.unwrap();
 }
+
+fn has_text(memory: &MemoryDisk, text: &[u8]) -> bool {
+    memory.paths().iter().any(|path| memory.bytes(path).windows(text.len()).any(|window| window == text))
+}
+
+#[tokio::test(start_paused = true)]
+async fn rewrite_drops_purged_and_truncated_entries_and_keeps_the_others() {
+    // The first log has one segment. The second has many, which are nearly all live.
+    for live in [1, 100] {
+        let memory = MemoryDisk::new(1);
+        let log = open(&memory).await.unwrap();
+        let group = log.group(GROUP);
+        let secret = |index| Entry { payload: b"ann@example.org".to_vec().into(), ..entry(1, index, 0) };
+        let kept = (1..=live).map(|index| entry(1, index, 60));
+        append(&group, [secret(0)].into_iter().chain(kept).chain([secret(live + 1)]).collect()).await.unwrap();
+        group.purge(EntryId::new(1, 0)).unwrap();
+        group.truncate_after(Some(EntryId::new(1, live))).unwrap();
+        wait_until_idle().await;
+        assert!(has_text(&memory, b"ann@example.org"));
+
+        let before = contents(&log).await;
+        log.rewrite().await.unwrap();
+        wait_until_idle().await;
+        drop((log, group));
+        memory.crash();
+        assert!(!has_text(&memory, b"ann@example.org"));
+        assert_eq!(contents(&open(&memory).await.unwrap()).await, before);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rewrite_on_a_full_disk_blocks_no_append() {
+    let memory = MemoryDisk::new(1);
+    let log = open(&memory).await.unwrap();
+    let (group, used) = (log.group(GROUP), memory.used());
+    memory.alter_faults(|faults| faults.capacity = Some(used + 100));
+    let rewrite = || tokio::time::timeout(Duration::from_secs(60), log.rewrite());
+    assert!(rewrite().await.is_err());
+    append(&group, vec![entry(1, 0, 5)]).await.unwrap();
+
+    memory.alter_faults(|faults| faults.capacity = None);
+    rewrite().await.unwrap().unwrap();
+    assert_eq!(all(&group).await, [entry(1, 0, 5)]);
+}

@@ -54,7 +54,8 @@ impl Writer {
         }
         // Rewriting pays off if at most a quarter of the segment is live, or if most of the log as a whole is dead.
         let (_, size, live) = self.shared.segments.totals();
-        if segment.live * 4 > segment.size && size < 4 * (live + 2 * segment.size) {
+        let pays_off = segment.live * 4 <= segment.size || size >= 4 * (live + 2 * segment.size);
+        if !pays_off && self.retired < Some(oldest) {
             return Cleaning::default();
         }
         let mut cleaning = Cleaning { busy: true, ..Cleaning::default() };

@@ -65,6 +65,8 @@ pub(crate) struct Writer {
     unlinking: Option<JoinHandle<Result<(), LogError>>>,
     /// The number of truncations written. The queue counts the truncations requested.
     truncations: u64,
+    /// The newest segment that must be freed, however much of it is live.
+    retired: Option<SegmentId>,
 }
 
 /// The records and pending completions of the next write and sync.
@@ -102,6 +104,7 @@ impl Writer {
             spare: None,
             unlinking: None,
             truncations: 0,
+            retired: None,
         }
     }
 
@@ -127,7 +130,7 @@ impl Writer {
             let (mut work, idle) = if cleaning.busy {
                 (self.shared.queue.take(), false)
             } else {
-                let has_idle_work = !self.is_sync_proven || self.unlinking.is_some();
+                let has_idle_work = !self.is_sync_proven || self.unlinking.is_some() || self.is_leaving_head();
                 let (idle_timeout, checkpoint_due) = (self.idle_timeout(), self.next_checkpoint());
                 self.shared.queue.next(&mut self.alarm, has_idle_work, idle_timeout, checkpoint_due).await
             };
@@ -140,6 +143,9 @@ impl Writer {
             }
             self.flush(is_idle || cleaning.busy).await?;
             self.release(cleaning.free).await?;
+            if self.is_leaving_head() && !work.closed {
+                self.leave_head().await?;
+            }
             let is_finished = work.closed && self.is_sync_proven && !cleaning.busy;
             if self.next_checkpoint().is_some_and(|due| is_finished || Instant::now() >= due) {
                 self.write_checkpoint().await?;
@@ -255,6 +261,7 @@ impl Writer {
                 self.put(GroupId::CONTROL, Record::Mark).await?;
                 self.batch.must_sync = true;
             }
+            Request::Retire(segment) => self.retire(segment),
             Request::Flush { done } => {
                 self.batch.done.push(done);
                 self.batch.must_sync = true;

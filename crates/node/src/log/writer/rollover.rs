@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use quorate_client::task;
+use tokio::task::JoinHandle;
 
 use super::{WriteHead, Writer};
 use crate::caps;
@@ -42,6 +43,36 @@ impl Writer {
         tracing::debug!(node = self.shared.identity.node.0, segment = segment.0, "started a new log segment");
         let entry = Segment { file: self.head.file.clone(), size: self.head.size, live: 0 };
         self.shared.segments.insert(segment, entry);
+        Ok(())
+    }
+
+    /// Starts to free all segments up to `segment`, which may be the newest.
+    pub(super) fn retire(&mut self, segment: SegmentId) {
+        self.retired = self.retired.max(Some(segment));
+        // The disk may have space again.
+        if self.shared.is_out_of_space.load(Ordering::Relaxed)
+            && self.spare.take_if(|spare| spare.is_finished()).is_some()
+        {
+            self.prepare_spare();
+        }
+    }
+
+    /// Returns true if the newest segment is retired, and the disk may have space for its successor.
+    pub(super) fn is_leaving_head(&self) -> bool {
+        self.retired >= Some(self.head.segment) && !self.shared.is_out_of_space.load(Ordering::Relaxed)
+    }
+
+    /// Takes the next step toward a new segment. No append waits for its preallocation.
+    pub(super) async fn leave_head(&mut self) -> Result<(), LogError> {
+        match self.spare.as_ref().map(JoinHandle::is_finished) {
+            None => self.prepare_spare(),
+            // Ask again, because the preallocation may have failed just now.
+            Some(true) if self.is_leaving_head() => {
+                self.flush(true).await?;
+                self.roll(0).await?;
+            }
+            Some(_) => {}
+        }
         Ok(())
     }
 

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! `replicas` starts and stops shard replicas, `children` prepares those that a split creates, `recovery` repairs those
-//! that lost state, `leadership` changes leaders and voters, `fitness` probes the peers, `disk_probe` the disk, and `health` reports status and
+//! that lost state, `leadership` changes leaders and voters, `fitness` probes the peers, `disk_probe` the disk,
+//! `scrub` removes erased keys from it, and `health` reports status and
 //! warnings.
 //!
 //! Invariant: the failure of any component fails the whole node. A node that kept running without one of its groups
@@ -22,6 +23,7 @@ mod identity;
 mod leadership;
 mod recovery;
 mod replicas;
+mod scrub;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -203,6 +205,7 @@ impl RunningMember {
         task::spawn(Arc::clone(&member).await_control_recovery());
         task::spawn(Arc::clone(&member).reconcile_voters());
         task::spawn(Arc::clone(&member).monitor_disk());
+        task::spawn(Arc::clone(&member).scrub_after_erasures(store));
         Ok(member)
     }
 
@@ -264,7 +267,16 @@ impl RunningMember {
         if let Err(disabled) = command.ensure_allowed(self.state().cluster_version) {
             return Ok(ControlAnswer::Refused(ControlRefusal::Conflict(disabled.to_string())));
         }
-        match self.control.propose(command.encode().into()).await?.await? {
+        let proposal = match command {
+            // A late entry would bring an erased key back into the log, which may have been scrubbed already.
+            ControlCommand::AppendAudit(entries) => {
+                let mut entries = entries.clone();
+                self.state().remove_erased_keys(&mut entries);
+                ControlCommand::AppendAudit(entries).encode()
+            }
+            command => command.encode(),
+        };
+        match self.control.propose(proposal.into()).await?.await? {
             Applied::Control(answer) => Ok(answer),
             Applied::None | Applied::Shard(_) => Err(ProposeError::Unknown),
         }
