@@ -128,5 +128,6 @@ if __name__ == "__main__":
     parser.add_argument("--only", default="", metavar="TEXT", help="run the scenarios with this in their names")
     parser.add_argument("--port", type=int, default=25900, help="the first of 9 free ports")
     # An interrupt stops the processes, which could otherwise stay paused.
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job inherits SIG_IGN
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
     sys.exit(asyncio.run(main(parser.parse_args())))

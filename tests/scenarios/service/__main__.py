@@ -102,5 +102,6 @@ if __name__ == "__main__":
     parser.add_argument("--concurrency", type=int, default=8, help="the number of orders in progress")
     parser.add_argument("--port", type=int, default=25920, help="the first of 9 free ports")
     # An interrupt stops the processes, which could otherwise stay paused.
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job inherits SIG_IGN
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
     sys.exit(asyncio.run(main(parser.parse_args())))

@@ -20,6 +20,7 @@ use crate::raft::Membership;
 use crate::raft::snapshots::SnapshotFiles;
 use crate::raft::types::{SnapshotMeta, StoredMembership, log_id};
 use crate::services::correction_id;
+use crate::settings::is_zone;
 
 /// The layout of the cluster that a backup is restored into. All fields except `me` must be the same on every node.
 ///
@@ -37,7 +38,8 @@ use crate::services::correction_id;
 pub struct RestoreOptions {
     /// `host:port` of every node, in node ID order.
     pub members: Vec<String>,
-    /// The zone of each member, or empty if zones are not used.
+    /// The zone of each member, or one empty text for none. If empty, each member keeps the zone that its address has in
+    /// the backup.
     pub zones: Vec<String>,
     /// This node's address. Must be one of `members`.
     pub me: String,
@@ -65,8 +67,17 @@ pub struct Restored {
 enum PlanError {
     #[error(transparent)]
     Cluster(#[from] SpecError),
-    #[error("{zones} zones were given for {members} members; give one zone per member, or none")]
+    #[error("{zones} zones were given for {members} members; give one zone per member")]
     ZoneCount { zones: usize, members: usize },
+    #[error(
+        "the zone {0:?} is invalid; use up to 64 letters, digits, '-', '_' and '.', as in the node's `zone` setting"
+    )]
+    InvalidZone(String),
+    #[error(
+        "the old nodes had zones ({old}), but {member} was not one of those nodes, and a zone cannot be set later; give \
+         each member's zone with --zones, or pass --zones '' for none"
+    )]
+    UnknownZone { member: String, old: String },
     #[error("this node's address {0:?} is not one of the members listed for the restored cluster")]
     NotAMember(String),
     #[error("the token is empty; give any text not used for an earlier restore, the same on all nodes")]
@@ -155,22 +166,46 @@ fn check(contents: &Contents, plan: &RestoreOptions) -> Result<(NodeId, ControlS
     let members = &plan.members;
     let name = plan.name.clone().unwrap_or_else(|| contents.head().cluster_name.clone());
     validate_cluster(members, &name, plan.replicas)?;
-    if !plan.zones.is_empty() && plan.zones.len() != members.len() {
-        return Err(PlanError::ZoneCount { zones: plan.zones.len(), members: members.len() });
-    }
+    let zones = zones(contents.control(), plan)?;
     let me = (1..).map(NodeId).zip(members).find(|(_, member)| **member == plan.me).map(|(id, _)| id);
     let me = me.ok_or_else(|| PlanError::NotAMember(plan.me.clone()))?;
     if plan.token.is_empty() {
         return Err(PlanError::MissingToken);
     }
     let replicas = plan.replicas.map_or(contents.control().replicas.max(1), |replicas| replicas as u32);
-    let zone = |at: usize| plan.zones.get(at).cloned().unwrap_or_default();
-    let nodes = members.iter().enumerate();
-    let nodes = nodes.map(|(at, address)| NodeInfo::new(NodeId(at as u64 + 1), address.clone(), zone(at)));
+    let nodes = (1..).map(NodeId).zip(members).zip(zones);
+    let nodes = nodes.map(|((id, address), zone)| NodeInfo::new(id, address.clone(), zone));
     let mut state = contents.control().for_restore(name, nodes.collect(), replicas);
     state.begin_gap(contents.shard_time().0);
     state.cluster_id = cluster_id(contents, &state, &plan.token);
     Ok((me, state))
+}
+
+/// Returns the zone of each member of the cluster that replaces `old`.
+fn zones(old: &ControlState, plan: &RestoreOptions) -> Result<Vec<String>, PlanError> {
+    let members = &plan.members;
+    if let Some(invalid) = plan.zones.iter().find(|zone| !is_zone(zone)) {
+        return Err(PlanError::InvalidZone(invalid.clone()));
+    }
+    if plan.zones.len() == members.len() {
+        return Ok(plan.zones.clone());
+    }
+    let has_zones = old.nodes.values().any(|node| !node.zone.is_empty());
+    if plan.zones == [""] || (plan.zones.is_empty() && !has_zones) {
+        return Ok(vec![String::new(); members.len()]);
+    }
+    if !plan.zones.is_empty() {
+        return Err(PlanError::ZoneCount { zones: plan.zones.len(), members: members.len() });
+    }
+    // While a node replaces another at the same address, the later one counts.
+    let kept = |member: &String| match old.nodes.values().rfind(|node| node.address == *member) {
+        Some(node) => Ok(node.zone.clone()),
+        None => {
+            let nodes = Vec::from_iter(old.nodes.values().map(|node| format!("{} in {:?}", node.address, node.zone)));
+            Err(PlanError::UnknownZone { member: member.clone(), old: nodes.join(", ") })
+        }
+    };
+    members.iter().map(kept).collect()
 }
 
 /// Derives the new cluster's ID from the backup, the initial control state and the token.
@@ -263,7 +298,38 @@ mod tests {
 
     fn plan() -> RestoreOptions {
         let members = ["a:1", "b:1", "c:1"].map(str::to_owned).to_vec();
-        RestoreOptions { members, me: "a:1".into(), token: "one".into(), ..RestoreOptions::default() }
+        RestoreOptions {
+            members,
+            zones: vec![String::new()],
+            me: "a:1".into(),
+            token: "one".into(),
+            ..RestoreOptions::default()
+        }
+    }
+
+    #[test]
+    fn zones_are_kept_by_address_or_must_be_given() {
+        let mut old = sample_state();
+        for (node, (address, zone)) in old.nodes.values_mut().zip([("c:1", "z"), ("a:1", "x"), ("b:1", "")]) {
+            (node.address, node.zone) = (address.to_owned(), zone.to_owned());
+        }
+        let contents = read(&old, PolicyDefs::default(), (2, 40)).unwrap();
+        let restored = |members: &[&str], zones: &[&str]| {
+            let [members, zones] = [members, zones].map(|list| Vec::from_iter(list.iter().map(|&it| it.to_owned())));
+            let (_, state) =
+                check(&contents, &RestoreOptions { members, zones, ..plan() }).map_err(|it| it.to_string())?;
+            Ok::<_, String>(Vec::from_iter(state.nodes.values().map(|node| node.zone.clone())))
+        };
+        assert_eq!(restored(&["a:1", "b:1", "c:1"], &[]).unwrap(), ["x", "", "z"]);
+        let moved = ["a:1", "b:1", "d:1"];
+        assert_eq!(restored(&moved, &["p", "q", "r"]).unwrap(), ["p", "q", "r"]);
+        assert_eq!(restored(&moved, &[""]).unwrap(), ["", "", ""]);
+        for (zones, why) in
+            [(&[][..], "d:1 was not one"), (&["p"], "one zone per member"), (&["p", "q", "r s"], "invalid")]
+        {
+            let problem = restored(&moved, zones).unwrap_err();
+            assert!(problem.contains(why), "{problem}");
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod permits;
 pub mod pki;
 pub mod ports;
 pub mod recorder;
+pub mod signals;
 pub mod tool;
 
 pub use binaries::command;

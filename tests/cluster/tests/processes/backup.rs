@@ -13,7 +13,7 @@ use quorate_client::{Client, ErrorKind};
 use quorate_tests::harness::health::{agree, spread};
 use quorate_tests::harness::operator::{MANY_SHARDS, apply, init_cluster};
 use quorate_tests::harness::tool::{ProgramOutput, end, run};
-use quorate_tests::harness::{Cluster, command};
+use quorate_tests::harness::{Cluster, command, signals};
 use quorate_tests::wait::until;
 use rustix::process::{Pid, Signal};
 
@@ -71,7 +71,6 @@ fn restored_into(cluster: Cluster, file: &Path) -> Cluster {
         let service = cluster.give_directory(node);
         let ended = restore(&cluster, node, file, "the first");
         assert_eq!(ended.code, 0, "{ended:?}");
-        assert!(!ended.stderr.contains("--zones"), "the old nodes had no zones: {ended:?}");
         let made =
             std::fs::metadata(cluster.data_directory(node).join("member")).expect("the restore wrote a member file");
         assert_eq!(made.uid(), service, "files restored by root must belong to the directory's owner");
@@ -214,6 +213,7 @@ async fn salvage_recovers_the_charges_of_one_surviving_node() {
 
     // A save that is interrupted by SIGHUP leaves no file either. Only on Linux does the CLI handle that signal.
     let signal = if cfg!(target_os = "linux") { Signal::HUP } else { Signal::TERM };
+    signals::reset_for_children(signal);
     let mut saving = command("quorate");
     saving.args(["--endpoints", &cluster.endpoints().join(","), "snapshot", "save"]).arg(&file);
     let mut saving = saving.stderr(Stdio::null()).spawn().expect("quorate can be started");
@@ -274,8 +274,8 @@ async fn policy_options_survive_a_plain_apply_a_backup_and_a_salvage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_warns_if_it_drops_the_zones() {
-    let old = Cluster::planned(1).with_flags(&["--zone", "north"]).started();
+async fn restore_keeps_the_zones_or_asks_for_them() {
+    let mut old = Cluster::planned(1).with_flags(&["--zone", "north"]).started();
     init_cluster(old.endpoints(), Some(1)).await;
     let directory = tempfile::tempdir().expect("a directory can be made");
     let file = directory.path().join("cluster.backup");
@@ -284,6 +284,16 @@ async fn restore_warns_if_it_drops_the_zones() {
 
     let new = Cluster::planned(1);
     new.give_directory(0);
-    let ended = restore(&new, 0, &file, "without zones");
-    assert!(ended.code == 0 && ended.stderr.contains("restore again with --zones"), "{ended:?}");
+    let moved = restore(&new, 0, &file, "at another address");
+    assert!(moved.code == 2 && moved.stderr.contains("each member's zone with --zones"), "{moved:?}");
+
+    old.kill(0);
+    std::fs::remove_dir_all(old.data_directory(0)).expect("the data directory can be wiped");
+    old.give_directory(0);
+    let ended = restore(&old, 0, &file, "at the same address");
+    assert_eq!(ended.code, 0, "{ended:?}");
+    old.restart(0);
+    let admin = old.admin();
+    let status = until("the restored node answers", || async { admin.status().await.ok() }).await;
+    assert_eq!(status.nodes[0].zone, "north");
 }
