@@ -13,6 +13,8 @@ pub(crate) const SAMPLE_LINES: usize = 200;
 pub(crate) const SAMPLE_BYTES: usize = 4 << 20;
 /// Maximum number of fields that detection considers.
 pub(crate) const SAMPLE_FIELDS: usize = 1024;
+/// Maximum length of the path of a JSON field. A longer one is ignored, because each field below it would repeat it.
+pub(crate) const FIELD_PATH_BYTES: usize = 256;
 /// Maximum number of field or policy names in one message.
 pub(crate) const LISTED_NAMES: usize = 40;
 /// Maximum number of characters that a message quotes from the input.

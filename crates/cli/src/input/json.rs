@@ -4,6 +4,7 @@ use std::fmt::{self, Write as _};
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
+use super::caps;
 use super::lines::Line;
 use super::names::{self, Match, Sampled, WRAPPER_TIME};
 
@@ -192,7 +193,11 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
         let length = self.path.len();
         while fields.next_key_seed(Name(self.path))?.is_some() {
-            fields.next_value_seed(Walk { path: self.path, sink: self.sink, fidelity: Fidelity::Exact })?;
+            if self.path.len() > caps::FIELD_PATH_BYTES {
+                fields.next_value::<IgnoredAny>()?;
+            } else {
+                fields.next_value_seed(Walk { path: self.path, sink: self.sink, fidelity: Fidelity::Exact })?;
+            }
             self.path.truncate(length);
         }
         Ok(())

@@ -6,4 +6,5 @@ mod backtest;
 mod backtest_logs;
 mod credentials;
 mod golden;
+mod oversized;
 mod vectors;
