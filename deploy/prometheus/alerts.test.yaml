@@ -225,6 +225,33 @@ tests:
           - exp_labels: {job: quorate-gateway, instance: g, file: rules, severity: warning}
             exp_annotations: {summary: "Gateway g rejected its new rules files, and uses the previous ones"}
 
+  - name: unsuitable policies, a domain without rules and lost reports fire, and envoyproxy/ratelimit does not
+    interval: 1m
+    input_series:
+      - {series: 'quorate_gateway_ready{job="gw", instance="g"}', values: 1x10}
+      - {series: 'quorate_gateway_policy_conflicts{job="gw", instance="g"}', values: 1x10}
+      - {series: 'quorate_gateway_policy_conflicts{job="gw", instance="h"}', values: 1 0x9}
+      - {series: 'ratelimit_service_rate_limit_domain_not_found{job="gw", instance="g"}', values: 0+5x10}
+      - {series: 'ratelimit_service_rate_limit_domain_not_found{job="other", instance="o"}', values: 0+5x10}
+      - {series: 'quorate_gateway_lost_reports_total{job="gw", instance="g"}', values: 0 1x9}
+      - {series: 'quorate_gateway_lost_reports_total{job="gw", instance="h"}', values: 0x10}
+    alert_rule_test:
+      - alertname: QuorateGatewayPolicyConflict
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {job: gw, instance: g, severity: warning}
+            exp_annotations: {summary: "The cluster's policies do not suit Envoy's rules on gateway g"}
+      - alertname: QuorateGatewayUnknownDomain
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {job: gw, instance: g, severity: warning}
+            exp_annotations: {summary: "Gateway g has no rules for a domain that Envoy asks about, and admits its requests"}
+      - alertname: QuorateGatewayReportsLost
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {job: gw, instance: g, severity: critical}
+            exp_annotations: {summary: Gateway g could not record usage that Envoy has reported}
+
   - name: a gateway that cannot enforce its rules fires, and denials do not
     interval: 1m
     input_series:

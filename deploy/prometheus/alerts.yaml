@@ -166,6 +166,24 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The {{ $labels.rules }} rules of gateway {{ $labels.instance }} name policies that do not exist"
+      - alert: QuorateGatewayPolicyConflict
+        expr: quorate_gateway_policy_conflicts > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster's policies do not suit Envoy's rules on gateway {{ $labels.instance }}"
+      - alert: QuorateGatewayUnknownDomain
+        expr: irate(ratelimit_service_rate_limit_domain_not_found[5m]) > 0 and on (job, instance) quorate_gateway_ready
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Gateway {{ $labels.instance }} has no rules for a domain that Envoy asks about, and admits its requests"
+      - alert: QuorateGatewayReportsLost
+        # The loss stays after the outage has ended, so this alert lasts an hour.
+        expr: increase(quorate_gateway_lost_reports_total[1h]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Gateway {{ $labels.instance }} could not record usage that Envoy has reported"
       - alert: QuorateGatewayErrors
         expr: >
           sum by (job, instance, route) (

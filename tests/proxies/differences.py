@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-UNCOUNTED = "a denied request is not counted"
+UNCOUNTED = "a denied request at the default cost is not counted"
 CACHED = "a cached denial repeats the statuses of the other descriptors"
 NEGATIVE = "the peer counts negative hits as positive"
 
@@ -54,8 +54,6 @@ class History:
         # What the gateway must have counted.
         self.counted: defaultdict[object, int] = defaultdict(int)
         self.causes: dict[object, str] = {}
-        # The counters and limits that have dropped a cost, and must therefore deny a cost of 0 until an own cost fits.
-        self.dropped: set[tuple[object, int]] = set()
         # The statuses that the gateway has given to prices in denied requests.
         self.denied: set[tuple[object, Status]] = set()
 
@@ -68,8 +66,12 @@ class History:
                     raise Unlisted(f"another rule has matched {descriptor}")
                 continue
             counter, size = (descriptor.counter, our.limit[1]), our.limit[0]
-            self.record(counter, descriptor, call, ours.is_denied)
-            is_denied_price = ours.is_denied and descriptor.own_cost is None and not self.are_reports
+            is_denied_price = ours.is_denied and descriptor.own_cost is None and not (call.cost or self.are_reports)
+            self.record(counter, descriptor, call, is_denied_price)
+            is_alone = sum(other.counter == descriptor.counter for other in call.descriptors) == 1
+            # A full counter's first denial is counted, so that a cost of 0 is denied from then on.
+            if is_denied_price and is_alone and self.counted[counter] == size:
+                self.counted[counter] += 1
             is_stale = our.remaining > max(size - self.counted[counter], 0)
             if our != their and is_denied_price and is_stale and (counter, our) in self.denied:
                 causes.add(CACHED)
@@ -77,10 +79,6 @@ class History:
                 causes.add(self.cause(counter, size, descriptor, our, their))
             if is_denied_price:
                 self.denied.add((counter, our))
-            if our.is_over and ours.is_denied and descriptor.own_cost is None:
-                self.dropped.add((counter, size))
-            elif descriptor.own_cost and not our.is_over:
-                self.dropped.discard((counter, size))
         if not causes and ours != theirs:
             raise Unlisted("the statuses agree, but the rest does not")
         if ours.is_denied != theirs.is_denied and self.codes(ours.statuses) == self.codes(theirs.statuses):
@@ -91,14 +89,13 @@ class History:
     def codes(statuses: Sequence[Status]) -> list[bool]:
         return [status.is_over for status in statuses]
 
-    def record(self, counter: object, descriptor: Descriptor, call: Call, is_denied: bool) -> None:
+    def record(self, counter: object, descriptor: Descriptor, call: Call, is_denied_price: bool) -> None:
         cost = max(call.cost, 1) if descriptor.own_cost is None else descriptor.own_cost
         if descriptor.is_negative:
             self.counted[counter] = max(self.counted[counter] - cost, 0)
-            self.dropped = {one for one in self.dropped if one[0] != counter}
             if not self.peer_has_negative_hits:
                 self.causes[counter] = NEGATIVE
-        elif is_denied and descriptor.own_cost is None and not self.are_reports:
+        elif is_denied_price:
             self.causes.setdefault(counter, UNCOUNTED)
         else:
             self.counted[counter] += cost
@@ -112,6 +109,4 @@ class History:
             raise Unlisted(f"the gateway must have from {their.remaining} to {left} left for {descriptor}")
         if their.is_over and left < 0 and not descriptor.is_negative and descriptor.own_cost is not None:
             raise Unlisted(f"the counter of {descriptor} is past its limit")
-        if descriptor.own_cost == 0 and not descriptor.is_negative and (counter, size) in self.dropped:
-            raise Unlisted(f"a dropped cost has not denied {descriptor}")
         return self.causes[counter]

@@ -1,7 +1,8 @@
-"""Sends seeded random calls to a gateway and to another rate limit service, and compares their answers.
+"""Sends seeded random calls to two gateways and to another rate limit service, and compares their answers.
 
 Start the other service on the rules in differential-files, with the same variables as --set names. This program starts
-its own cluster and gateway. After a difference that differences.py lists, it goes on with fresh keys.
+its own cluster and gateways, and picks one of them for each call. After a difference that differences.py lists, it goes
+on with fresh keys.
 """
 
 import argparse
@@ -90,8 +91,8 @@ def random_cost(source: random.Random) -> int:
 
 
 class Comparison:
-    def __init__(self, options: argparse.Namespace, gateway: Service) -> None:
-        self.options, self.gateway, self.peer = options, gateway, Service(options.peer)
+    def __init__(self, options: argparse.Namespace, gateways: list[Service]) -> None:
+        self.options, self.gateways, self.peer = options, gateways, Service(options.peer)
         self.peer_has_negative_hits = self.peer.has_negative_hits()
         # An exact match is out of reach if the peer does not know them.
         self.sends_negative_hits = self.peer_has_negative_hits or not options.reports
@@ -122,7 +123,7 @@ class Comparison:
             chosen = source.choices(templates, k=source.choices([1, 2, 3, 4, 20], [50, 25, 15, 9, 1])[0])
             descriptors = tuple(self.descriptor(source, template, f"{self.run}-{number}") for template in chosen)
             call, start = Call(descriptors, source.choice([0, random_cost(source)])), time.monotonic()
-            (ours, our_resets), (theirs, their_resets) = self.gateway.ask(call), self.peer.ask(call)
+            (ours, our_resets), (theirs, their_resets) = source.choice(self.gateways).ask(call), self.peer.ask(call)
             if (time.time() + 1) // 60 != minute:
                 break
             log.append(f"{call}\n  gateway: {ours}\n  peer:    {theirs}")
@@ -139,7 +140,7 @@ class Comparison:
         return counts
 
 
-def start_gateway(deployment: Deployment, options: argparse.Namespace) -> Service:
+def start_gateways(deployment: Deployment, options: argparse.Namespace) -> list[Service]:
     rules = RULES.read_text()
     variables = {"RUNTIME_ROOT": str(deployment.directory), "QUORATE_GATEWAY_RETRY_AFTER": "false"}
     variables.update(setting.split("=", 1) for setting in options.set)
@@ -151,8 +152,9 @@ def start_gateway(deployment: Deployment, options: argparse.Namespace) -> Servic
     (deployment.directory / "config" / RULES.name).write_text(rules)
     deployment.start_cluster()
     deployment.start_gateways(variables)
-    wait_for_status(deployment.http_ports[0], "/healthcheck", 200)
-    return Service(f"{HOST}:{deployment.grpc_ports[0]}")
+    for port in deployment.http_ports:
+        wait_for_status(port, "/healthcheck", 200)
+    return [Service(f"{HOST}:{port}") for port in deployment.grpc_ports]
 
 
 def main() -> int:
@@ -170,7 +172,7 @@ def main() -> int:
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-differential-")))
         deployment = Deployment(options.binaries.resolve(), directory, options.port, stack.callback)
-        comparison = Comparison(options, start_gateway(deployment, options))
+        comparison = Comparison(options, start_gateways(deployment, options))
         pool, counts = stack.enter_context(ThreadPoolExecutor(CALLERS)), Counter[str]()
         try:
             while counts["calls"] < options.calls:

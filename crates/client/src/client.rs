@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::{Amounts, PolicyDefs, ShardId};
+use quorate_core::{Amounts, PolicyDef, PolicyDefs, ShardId};
 
 use crate::calls::acquire::Acquire;
 use crate::calls::adjust::Adjust;
@@ -16,7 +16,7 @@ use crate::calls::report;
 use crate::calls::reservation::Reserve;
 use crate::calls::settle::Settle;
 use crate::dispatch::Dispatcher;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
 use crate::local::fallback::FallbackOptions;
 use crate::telemetry::observe;
@@ -129,11 +129,23 @@ impl Client {
         self.dispatcher.may_allow(spec, FallbackOptions::default())
     }
 
-    /// Returns whether `policy` has `credits` in this client's policy set, or may have because it is not there yet. Not part of
-    /// the stable API.
+    /// Returns what `read` finds in the policy `name`, or `None` if it is not in this client's policy set. Not part of the
+    /// stable API.
     #[doc(hidden)]
-    pub fn has_credits(&self, policy: &str) -> bool {
-        self.dispatcher.with_policy(policy, |policy| policy.credits) != Some(false)
+    pub fn with_policy<T>(&self, name: &str, read: impl FnOnce(&PolicyDef) -> T) -> Option<T> {
+        self.dispatcher.with_policy(name, read)
+    }
+
+    /// Returns the deadline of a check that sets none. Not part of the stable API.
+    #[doc(hidden)]
+    pub fn default_deadline(&self) -> Duration {
+        self.dispatcher.deadline
+    }
+
+    /// Charges `spec` to this client's local share if it fits. Sends nothing. Not part of the stable API.
+    #[doc(hidden)]
+    pub fn charge_local_share(&self, spec: CheckSpec<'_>) {
+        drop(self.fall_back(spec, Error::new(ErrorKind::Unavailable, "the cluster gave no decision")));
     }
 
     /// Forgets the cached denials and the lockout of a key that has got credits or been unblocked. Not part of the

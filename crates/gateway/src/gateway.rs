@@ -13,7 +13,7 @@ use quorate_http::metrics::Recorder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::connect::wait_for_cluster;
 use crate::envoy::Rls;
@@ -23,7 +23,7 @@ use crate::health::Health;
 use crate::listen::{self, Routes};
 use crate::settings::Settings;
 use crate::traces::Traces;
-use crate::{caps, metrics, process};
+use crate::{caps, metrics, open_listener, process};
 
 /// Serves until SIGTERM or SIGINT. A second signal skips the rest of the shutdown.
 pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
@@ -37,7 +37,9 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     // The HTTP API alone needs no credentials, because its callers bring their own.
     let is_api_only = !cluster.has_credentials() && settings.rules.is_none();
 
-    let rls = Rls::new(settings.envoy.clone(), client.clone())?.with_limits(client.limits().deadline(cluster.deadline));
+    let mut envoy = settings.envoy.clone();
+    envoy.open_listener = open_listener::describe(&settings.listeners).await?;
+    let rls = Rls::new(envoy, client.clone())?.with_limits(client.limits().deadline(cluster.deadline));
     let responder = Responder::new(dialects.clone()).with_policies(client.clone());
     let auth = ForwardAuth::new(settings.rules.as_deref(), client.clone(), responder).await?;
     let mut options = Options::new(vec![cluster.endpoints.clone()]);
@@ -91,7 +93,9 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let shut_down = async {
         sleep(settings.shutdown_delay).await;
         drop(stop);
+        let started = Instant::now();
         drain(servers, settings.shutdown_timeout).await;
+        rls.finish(settings.shutdown_timeout.saturating_sub(started.elapsed())).await;
         background.shutdown().await;
         // The cluster frees by itself whatever is not returned in time.
         let _ = timeout(caps::CLOSE_TIMEOUT, async { tokio::join!(api.close(), client.close()) }).await;
@@ -111,6 +115,7 @@ fn metrics_route(recorder: Recorder, rls: Rls) -> MethodRouter {
     let started = SystemTime::now();
     get(move || {
         let mut text = String::new();
+        metrics::queued_reports(rls.queued_reports());
         recorder.write(&mut text);
         metrics::write_unserved(&mut text);
         rls.write_metrics(&mut text);

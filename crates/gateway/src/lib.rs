@@ -5,7 +5,7 @@
 // Each module imports only from its own line and later ones:
 //
 //   commands, fuzzing                    the command line; entry points for the fuzzer
-//   gateway, listen                      assembly, startup and shutdown
+//   gateway, listen, open_listener       assembly, startup and shutdown
 //   settings                             flags and environment variables
 //   envoy, forward_auth                  two of the interfaces; the HTTP API and the server are in `quorate-http`
 //   health, connect                      health checks; the wait for the cluster
@@ -29,6 +29,7 @@ mod health;
 mod listen;
 mod metrics;
 mod missing;
+mod open_listener;
 mod outbound;
 mod policy_use;
 mod process;

@@ -19,9 +19,11 @@ pub(crate) enum PolicyUse {
 }
 
 impl PolicyUse {
-    /// Returns the reason why a cluster would refuse this use of `policy`, if it would.
+    /// Returns the reason why `policy` cannot serve this use, if it cannot.
     pub(crate) fn refusal(self, policy: &PolicyDef) -> Option<&'static str> {
         let is_leaky = matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. });
+        let is_adjustable = !is_leaky && !policy.algorithm.is_concurrency();
+        let may_block = policy.block_for.is_some() && policy.mode == Mode::Enforce;
         match self {
             _ if policy.mode == Mode::Disabled => None,
             Self::Leave if is_leaky => Some("is a leaky_bucket; remove leave, or use a token_bucket"),
@@ -31,20 +33,22 @@ impl PolicyUse {
             Self::CallerLimit if !policy.caller_limit => {
                 Some("lacks caller_limit; set that, or remove requests_per_unit")
             }
+            Self::PastUse if !is_adjustable => {
+                Some("cannot record a report that does not fit; use a window or a token_bucket, or set past_use: false")
+            }
+            Self::Shadow if may_block && (policy.credits || !is_adjustable) => Some(
+                "cannot count for a shadow rule without the risk of a block; name a policy that has mode = \"shadow\"",
+            ),
             _ => None,
         }
     }
 
     /// Returns the warning for this use of `policy` at a `line` of `file`, if it works, but probably not as meant.
     pub(crate) fn warning(self, policy: &PolicyDef, file: &str, line: usize) -> Option<String> {
-        let is_leaky = matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. });
         let effect = match self {
             Self::Shadow if policy.credits && policy.mode == Mode::Enforce => {
                 "has credits, which shadow mode never spends, so it cannot predict the denials of a key that has any. It \
                  counts within the allowance, which it shares with everything else that uses the key"
-            }
-            Self::PastUse if is_leaky || policy.algorithm.is_concurrency() => {
-                "cannot count past its limit, so a report that does not fit is lost; use a window or a token_bucket"
             }
             _ => return None,
         };

@@ -1,7 +1,7 @@
 # Envoy on port 8000, in front of a language model's API on port 3000. The gateway on port 8081 reserves an estimate for
 # each request, and settles it at the count in the response. The rule is in ratelimit/config/llm.yaml.
 #
-#   RUNTIME_ROOT=ratelimit QUORATE_GATEWAY_RETRY_AFTER=true quorate-gateway
+#   HOST=127.0.0.1 GRPC_HOST=127.0.0.1 RUNTIME_ROOT=ratelimit QUORATE_GATEWAY_RETRY_AFTER=true quorate-gateway
 #   envoy -c envoy.yaml
 
 static_resources:

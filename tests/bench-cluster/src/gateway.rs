@@ -16,7 +16,7 @@ use crate::servers::{Servers, free_ports};
 pub(crate) async fn start(servers: &mut Servers, program: &Path, addresses: &[String]) -> Result<[String; 2], String> {
     let rules = format!(
         "domain: bench\ndescriptors:\n\
-         - {{key: hourly, rate_limit: {{unit: hour, requests_per_unit: {CAPACITY}}}}}\n\
+         - {{key: minutely, rate_limit: {{unit: minute, requests_per_unit: {CAPACITY}}}}}\n\
          - {{key: daily, rate_limit: {{unit: day, requests_per_unit: {CAPACITY}}}}}\n",
     );
     let config = servers.directory().join("config");
@@ -65,7 +65,7 @@ impl RlsCaller {
     /// Creates the callers of `case`. They share one connection, like the requests of one Envoy worker.
     pub(crate) async fn connect(address: &str, case: Case, needs_statuses: bool) -> Result<Vec<RlsCaller>, String> {
         let client = connect(address).await?;
-        let key = if case.load == Load::Escrowed { "hourly" } else { "daily" };
+        let key = if case.load == Load::Escrowed { "minutely" } else { "daily" };
         Ok((0..case.callers).map(|_| RlsCaller { client: client.clone(), key, needs_statuses }).collect())
     }
 }
@@ -88,16 +88,16 @@ impl Caller for RlsCaller {
     }
 }
 
-/// Fails unless the service at `address` has the hourly rule, and so denies a cost above its limit.
+/// Fails unless the service at `address` has the rule per minute, and so denies a cost above its limit.
 pub(crate) async fn verify_rule(address: &str) -> Result<(), String> {
-    let entries = vec![Entry { key: "hourly".to_owned(), value: "too much".to_owned() }];
+    let entries = vec![Entry { key: "minutely".to_owned(), value: "too much".to_owned() }];
     let descriptors = vec![RateLimitDescriptor { entries, ..RateLimitDescriptor::default() }];
     let request = RateLimitRequest { domain: "bench".to_owned(), descriptors, hits_addend: CAPACITY as u32 + 1 };
     let response = connect(address).await?.should_rate_limit(request).await.map_err(|status| status.to_string())?;
     match response.into_inner().overall_code() {
         Code::OverLimit => Ok(()),
         _ => Err(format!(
-            "{address} needs a limit of {CAPACITY} per hour for each value of `hourly` in the domain `bench`"
+            "{address} needs a limit of {CAPACITY} per minute for each value of `minutely` in the domain `bench`"
         )),
     }
 }

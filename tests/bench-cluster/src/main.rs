@@ -139,7 +139,7 @@ struct Peers {
     #[arg(long)]
     quorated: Option<PathBuf>,
     /// Also load the Envoy rate limit service at this address. In the domain `bench`, it must allow each value of the
-    /// key `hourly` 1,000,000 calls per hour
+    /// key `minutely` 1,000,000 calls per minute
     #[arg(long, value_name = "HOST:PORT", requires = "rls_pids")]
     rls: Option<String>,
     /// The processes of that service and of its store, whose CPU time counts

@@ -173,11 +173,15 @@ async fn health(global: &Global, args: HealthArgs) -> Outcome {
             Err(failure) => probe_failure = Some(failure),
         }
     }
+    let is_impaired = !view.healthy;
     if args.production {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         view = view.for_production(&cluster, &status, now.as_micros() as i64);
     }
     let healthy = view.healthy;
+    if status.in_cluster && !is_impaired {
+        view.advice.extend(Box::pin(connect::plain_secret_advice(&admin)).await);
+    }
     if let Some(failure) = &probe_failure {
         view = view.with_probe_failure(&failure.message);
     }

@@ -36,6 +36,13 @@ pub enum OverrideCommand {
         /// Key whose override to remove
         key: String,
     },
+    /// Move an override from a key with a plain secret to the hashed key that a gateway uses
+    Hash {
+        /// Name of the policy
+        policy: String,
+        /// Hashed key, as `quorate cluster health` prints it
+        key: String,
+    },
 }
 
 /// The flags that set a number.
@@ -203,6 +210,14 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
                 return Err(Failure::new(Code::NotFound, text));
             }
             show(global.output, &OverrideRemovedView { policy, key, removed: true })?;
+        }
+        OverrideCommand::Hash { policy, key } => {
+            connect::validate_key(&policy, &key)?;
+            let admin = connect::admin(global)?;
+            Box::pin(connect::move_to_hash(&admin, &policy, &key)).await?;
+            let mut moved = admin.override_list(Some(&policy)).await?;
+            moved.retain(|one| one.value.key == key);
+            show(global.output, &OverrideListView::new(&moved))?;
         }
     }
     Ok(Code::Ok)

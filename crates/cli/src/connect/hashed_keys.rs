@@ -88,12 +88,16 @@ pub(crate) fn is_known(report: &KeyReport) -> bool {
         || report.credits.is_some_and(|balance| balance != 0)
 }
 
+pub(super) fn is_hash(text: &str) -> bool {
+    text.len() == 32 && text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
+}
+
 fn is_descriptor(key: &str) -> bool {
     key.split('|').skip(1).any(|part| part.contains('='))
 }
 
 /// Returns `key` with the values hashed whose positions among its parts `is_secret` selects.
-fn with_hashes(key: &str, is_secret: impl Fn(usize) -> bool) -> String {
+pub(super) fn with_hashes(key: &str, is_secret: impl Fn(usize) -> bool) -> String {
     let parts = key.split('|').enumerate().map(|(at, part)| match part.split_once('=') {
         // A key has its values percent-encoded, and the gateway hashes what Envoy has sent.
         Some((name, value)) if is_secret(at) => {
@@ -122,7 +126,6 @@ fn like_others(key: &str, active: &[String]) -> Option<String> {
     fn names(key: &str) -> impl Iterator<Item = &str> {
         key.split('|').map(|part| part.split_once('=').map_or(part, |(name, _)| name))
     }
-    let is_hash = |text: &str| text.len() == 32 && text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
     if !is_descriptor(key) {
         // Beside hashed API keys, a policy often counts the addresses of callers without one.
         let is_other = key.len() >= SECRET_BYTES_MIN && !is_hash(key) && !key.contains(['.', ':']);

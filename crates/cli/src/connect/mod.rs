@@ -8,6 +8,7 @@ mod errors;
 mod hashed_keys;
 mod keys;
 mod operations;
+mod plain_secrets;
 mod probes;
 mod reservations;
 mod unusable;
@@ -20,5 +21,6 @@ pub(crate) use self::keys::*;
 pub(crate) use self::operations::{
     PolicyUpdate, cluster, cluster_init, keep_shared_plans, policy_apply, policy_remove,
 };
+pub(crate) use self::plain_secrets::{move_to_hash, plain_secret_advice};
 pub(crate) use self::probes::probe;
 pub(crate) use self::reservations::{refund, reserve, settle};

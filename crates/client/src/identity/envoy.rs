@@ -9,6 +9,12 @@ pub const SHORT_KEY_BYTES: usize = 256;
 /// Precedes the hash in a shortened key. It occurs in no other key.
 const HASH_MARK: &str = "%#";
 const HASH_DIGITS: usize = 64;
+/// The endings of the names of secret entries, in lower case and without punctuation. `tokens` is a unit, and no secret.
+const ENDINGS: &str = "accesskey appkey authheader authkey authorization authorizationheader bearer consumerkey cookie \
+                       credential credentials jwt licensekey passwd password privatekey secret secretkey sessionid \
+                       sessionkey subscriptionkey token userkey";
+/// The first words of names that describe a request, such as `has_api_key` and `input_token`.
+const DESCRIBING: [&str; 6] = ["has", "input", "is", "max", "output", "per"];
 
 /// Returns `key`, or if it has more than `longest` bytes its start and its hash. The format must not change: it names live
 /// counters.
@@ -27,4 +33,19 @@ pub fn shortened(key: String, longest: usize) -> String {
 /// Returns the text that stands for a secret, which is the key that [`ApiKey`](super::ApiKey) makes of it.
 pub fn hashed(secret: &str) -> String {
     super::text::digest(secret.as_bytes())
+}
+
+/// Returns whether `key` has been [`shortened`].
+pub fn is_shortened(key: &str) -> bool {
+    key.contains(HASH_MARK)
+}
+
+/// Returns whether the name of an entry suggests that its value is a secret. Recognizing another name restarts its
+/// counters.
+pub fn is_secret_name(key: &str) -> bool {
+    let key = key.to_ascii_lowercase();
+    let words: Vec<&str> = key.split(|it: char| !it.is_ascii_alphabetic()).collect();
+    let letters = words.concat();
+    !DESCRIBING.contains(&words[0])
+        && (letters.contains("apikey") || ENDINGS.split(' ').any(|ending| letters.ends_with(ending)))
 }

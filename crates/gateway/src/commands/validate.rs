@@ -16,7 +16,7 @@ use quorate_http::reload;
 use crate::error::Error;
 use crate::policy_use::PolicyUse;
 use crate::settings::Settings;
-use crate::{caps, envoy, forward_auth, listen};
+use crate::{caps, envoy, forward_auth, listen, open_listener};
 
 /// The policies that exist, by name.
 type Policies = BTreeMap<String, PolicyDef>;
@@ -27,7 +27,7 @@ pub(super) async fn run(settings: &Settings, paths: &[PathBuf], policies: &[Path
     let known = if policies.is_empty() { None } else { Some(read_policies(policies)?) };
     let is_rules = |path: &PathBuf| path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("toml"));
     let (mut rules, yaml): (Vec<_>, Vec<_>) = paths.iter().cloned().partition(is_rules);
-    let mut results = Vec::new();
+    let (mut results, mut envoy) = (Vec::new(), settings.envoy.clone());
     if paths.is_empty() {
         rules.extend(settings.rules.clone());
         review_environment();
@@ -35,12 +35,15 @@ pub(super) async fn run(settings: &Settings, paths: &[PathBuf], policies: &[Path
         settings.traces.review();
         results.push(settings.cluster.trust().and_then(|trust| settings.cluster.clients(trust)).map(drop));
         results.push(listen::acceptors(&settings.listeners).await.map(drop));
+        // The line above has reported any mistake in these settings.
+        envoy.open_listener = open_listener::describe(&settings.listeners).await.unwrap_or_default();
     }
+    // A gateway that only does forward auth has no directory for Envoy.
+    let serves_envoy = rules.is_empty() || envoy.names_directory() || envoy.directory().exists();
     if paths.is_empty() && settings.envoy.uses_xds() {
         results.push(check_xds(&settings.envoy));
-    // A gateway that only does forward auth has no directory for Envoy.
-    } else if !yaml.is_empty() || (paths.is_empty() && (rules.is_empty() || settings.envoy.directory().exists())) {
-        results.push(check_envoy(&settings.envoy, &yaml, known.as_ref()));
+    } else if !yaml.is_empty() || (paths.is_empty() && serves_envoy) {
+        results.push(check_envoy(&envoy, &yaml, known.as_ref()));
     }
     for path in &rules {
         results.push(check_rules(path, known.as_ref()).await);
@@ -67,7 +70,7 @@ async fn check_rules(path: &Path, known: Option<&Policies>) -> Result<(), Error>
     let rules = forward_auth::parse(&reload::read_all(&[path.to_owned()]).await?[0], path)?;
     let file = escape::line(&path.to_string_lossy()).into_owned();
     check_policies(rules.policy_lines.iter().map(|(policy, line)| (policy, file.as_str(), *line)), known)?;
-    report(&format!("{} in {file}", counted(rules.len(), "forward auth rule")), &rules.warnings)
+    print(format!("valid: {} in {file}\n", counted(rules.len(), "forward auth rule")).as_bytes())
 }
 
 fn report(summary: &str, warnings: &[impl Display]) -> Result<(), Error> {
@@ -152,8 +155,13 @@ mod tests {
             let known = read_policies(std::slice::from_ref(&path)).unwrap();
             std::fs::write(&path, "[[rule]]\npolicy = 'p'\n[[rule]]\npolicy = 'p'\nleave = 1").unwrap();
             let mut results = vec![check_rules(&path, Some(&known)).await];
-            for option in ["leave: 10%", "reserve: {cost: 1}", "requests_per_unit: 3"] {
-                let first = "domain: d\ndescriptors:\n- {key: a, rate_limit: {policy: p}}";
+            for option in [
+                "leave: 10%, past_use: false",
+                "reserve: {cost: 1}",
+                "requests_per_unit: 3, past_use: false",
+                "past_use: true",
+            ] {
+                let first = "domain: d\ndescriptors:\n- {key: a, rate_limit: {policy: p, past_use: false}}";
                 std::fs::write(&path, format!("{first}\n- key: b\n  rate_limit: {{policy: p, {option}}}")).unwrap();
                 results.push(check_envoy(&envoy::Settings::default(), std::slice::from_ref(&path), Some(&known)));
             }
@@ -175,7 +183,7 @@ mod tests {
         let policies = "policy = [{ name = 'login', algorithm = 'sliding_log', limit = 1, window = '1m' }]";
         let known = read_policies(&[write("policies.toml", policies)]).unwrap();
         let rules = write("rules.toml", "[[rule]]\npolicy = 'login'\n[[rule]]\npolicy = 'logni'");
-        let yaml = write("d.yaml", "domain: d\ndescriptors:\n- key: a\n  rate_limit: {policy: logni}");
+        let yaml = write("d.yaml", "domain: d\ndescriptors:\n- key: a\n  rate_limit: {policy: logni, past_use: false}");
         let results =
             [check_rules(&rules, Some(&known)).await, check_envoy(&envoy::Settings::default(), &[yaml], Some(&known))];
         for error in results.map(|result| result.unwrap_err().to_string()) {

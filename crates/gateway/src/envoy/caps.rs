@@ -48,14 +48,23 @@ pub(super) const POLICY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two attempts to create the policies if the cluster refuses the gateway's credentials.
 pub(super) const POLICY_REFUSED_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The maximum number of keys whose dropped costs a gateway remembers. Their table takes at most 8 MB.
-pub(super) const DROPPED_COSTS: usize = 65_536;
-/// The longest time for which a dropped cost is remembered if its key has no usage.
-pub(super) const UNUSED_KEY_DROP_TTL: Duration = Duration::from_secs(3600);
+/// The maximum number of reports and settlements that wait for the cluster: over 4,000 a second for 30 s.
+pub(super) const QUEUED_REPORTS: usize = 131_072;
+/// The maximum number of those that are being sent.
+pub(super) const REPORT_ATTEMPTS: usize = 1024;
+/// The time after its first attempt for which a report or settlement is repeated.
+pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest time between two of its attempts.
+pub(super) const REPORT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for which the cluster recognizes a repeated report. It outlasts the last attempt, also if a shard's time is
+/// catching up.
+pub(super) const REPORT_REQUEST_TTL: Duration = Duration::from_secs(90);
+/// The time between two looks at the queue while the gateway stops.
+pub(super) const REPORT_DRAIN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The time for which a rule's reservation can be settled, unless the rule sets another.
 pub(super) const RESERVATION_TTL: Duration = Duration::from_secs(300);
 /// The time for which the cluster recognizes a resent reservation. It is the shortest that it allows.
 pub(super) const RESERVATION_REQUEST_TTL: Duration = Duration::from_secs(10);
-/// The time limit for the settlement or refund of a reservation.
+/// The time limit for the refund of a reservation, and for one attempt at a settlement or a queued report.
 pub(super) const CORRECTION_TIMEOUT: Duration = Duration::from_secs(5);

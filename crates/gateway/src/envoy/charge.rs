@@ -4,9 +4,9 @@
 //!
 //! 1. Earlier reservations are settled, and negative hits are given back.
 //! 2. All hits are checked or reserved. Those that deny the request by themselves go together, 16 to a call.
-//! 3. A report that did not fit is counted past the limit.
+//! 3. A report that did not fit is counted past the limit. Under a named policy, [`Reports`] takes both steps for it.
 //! 4. If the request is denied or fails, its other charges are rolled back. If it is admitted, shadow and quota hits that
-//!    did not fit are counted past the limit, and shadow hits under credits within the allowance.
+//!    did not fit are counted past the limit, and shadow hits that were only peeked at within the allowance.
 //!
 //! If several hits share a counter, steps 1 to 3 repeat, so that each sees the ones before it. The exception is a hit
 //! with [`Hit::same_as`], which is not sent.
@@ -15,15 +15,16 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{join_all, join3};
 use quorate_client::limits::Limits;
-use quorate_client::{CheckSpec, Client, DecidedBy, Decision, Error, ErrorKind};
+use quorate_client::{Adjust, CheckSpec, Client, DecidedBy, Decision, Error, ErrorKind};
+use quorate_core::Floor;
 use quorate_core::caps::LIMITS_PER_CHECK;
 use quorate_http::throttle::Throttle;
 
 use super::config::Limit;
 use super::cost::Action;
-use super::dropped_costs::DroppedCosts;
+use super::reports::Reports;
 use super::request_limits::{Hit, Outcome, RequestLimits};
 use super::reservations::{self, Reserved};
 
@@ -38,7 +39,7 @@ pub(super) fn is_one_check(requested: &RequestLimits, admits_all: bool) -> bool 
 }
 
 /// Charges all hits or none.
-pub(super) async fn at_once(client: &Client, dropped: &DroppedCosts, hits: &mut [Hit]) -> Result<(), Error> {
+pub(super) async fn at_once(client: &Client, hits: &mut [Hit]) -> Result<(), Error> {
     if hits.is_empty() {
         return Ok(());
     }
@@ -48,9 +49,11 @@ pub(super) async fn at_once(client: &Client, dropped: &DroppedCosts, hits: &mut 
         check = check.max_delay(Duration::ZERO);
     }
     let result = check.await;
-    for hit in hits {
+    for hit in hits.iter_mut() {
         record(hit, result.as_ref(), names_policy);
-        dropped.review(client, hit);
+    }
+    if result.as_ref().is_ok_and(|decision| !decision.allowed) {
+        count_first_denials(client, hits).await;
     }
     result.map(drop).or_else(unless_denial)
 }
@@ -60,19 +63,26 @@ pub(super) async fn at_once(client: &Client, dropped: &DroppedCosts, hits: &mut 
 pub(super) async fn in_steps(
     client: &Client,
     limits: Option<&Limits>,
-    dropped: &DroppedCosts,
+    reports: &Reports,
     requested: &mut RequestLimits,
     admits_all: bool,
 ) -> Result<(), Error> {
-    let mut steps = Steps { client, limits, dropped, admits_all, grants: Vec::new(), failure: None };
-    let settled = join_all(requested.settlements.iter().map(|settlement| settlement.run(steps.limits()))).await;
-    settled.into_iter().collect::<Result<(), _>>()?;
+    let mut steps = Steps { client, limits, reports, admits_all, grants: Vec::new(), failure: None };
+    let settlements = requested.settlements.iter().map(|settlement| settlement.run(steps.limits(), reports));
+    let settled = join_all(settlements).await;
+    steps.failure = settled.into_iter().find_map(Result::err);
     for round in rounds(&requested.hits) {
-        steps.run_round(&mut requested.hits, &round).await;
-        if steps.failure.is_some() {
-            break;
+        if steps.failure.is_none() {
+            steps.run_round(&mut requested.hits, &round).await;
+        } else {
+            round
+                .iter()
+                .map(|at| &requested.hits[*at])
+                .filter(|hit| hit.is_durable())
+                .for_each(|hit| reports.defer(hit));
         }
     }
+    join_all(requested.hits.iter().filter(|hit| hit.action == Action::Tally).map(|hit| reports.add(hit))).await;
     share_outcomes(&mut requested.hits);
     let is_denied = requested.is_over() && !admits_all;
     let is_admitted = !is_denied && steps.failure.is_none();
@@ -81,6 +91,7 @@ pub(super) async fn in_steps(
     if !is_admitted {
         steps.refund(&mut requested.hits).await;
         share_outcomes(&mut requested.hits);
+        count_first_denials(client, &requested.hits).await;
     } else {
         let unfit = requested.hits.iter_mut().filter(|hit| is_counted_if_admitted(hit));
         join_all(unfit.map(|hit| count_past_limit(client, hit))).await;
@@ -126,7 +137,7 @@ fn rounds(hits: &[Hit]) -> Vec<Vec<usize>> {
 struct Steps<'a> {
     client: &'a Client,
     limits: Option<&'a Limits>,
-    dropped: &'a DroppedCosts,
+    reports: &'a Reports,
     admits_all: bool,
     /// The charges to refund if the request is not admitted.
     grants: Vec<Grant>,
@@ -156,28 +167,35 @@ impl<'a> Steps<'a> {
     async fn run_round(&mut self, hits: &mut [Hit], round: &[usize]) {
         let client = self.client;
         let returns = round.iter().map(|at| &hits[*at]).filter(|hit| hit.action == Action::GiveBack);
-        let returns =
-            returns.map(|hit| client.adjust(hit.limit.policy(), &*hit.key, -hit.cost.cast_signed()).into_future());
+        let returns = returns.map(|hit| adjust(client, hit, -hit.cost.cast_signed()).into_future());
         for error in join_all(returns).await.into_iter().filter_map(Result::err) {
             self.failure.get_or_insert(error);
         }
 
+        let (durable, others): (Vec<usize>, Vec<usize>) = round.iter().partition(|at| hits[**at].is_durable());
         let [checks, reserving] = [false, true]
-            .map(|reserves| self.groups(hits, round.iter().filter(|at| hits[**at].reserve.is_some() == reserves)));
+            .map(|reserves| self.groups(hits, others.iter().filter(|at| hits[**at].reserve.is_some() == reserves)));
         let reserve = |group: &Vec<usize>| {
             let members = || group.iter().map(|at| &hits[*at]);
             let ttl = members().filter_map(|hit| hit.reserve).max().unwrap_or_default();
             reservations::reserve((client, self.limits()), members().map(to_limit).collect(), ttl)
         };
         let checked = client.check_many(checks.iter().map(|group| to_check(hits, group))).into_future();
-        let (checked, reserved) = join(checked, join_all(reserving.iter().map(reserve))).await;
+        let recorded = join_all(durable.iter().map(|at| self.reports.record(&hits[*at])));
+        let (checked, reserved, recorded) = join3(checked, join_all(reserving.iter().map(reserve)), recorded).await;
+        for (at, (result, reset_after)) in durable.into_iter().zip(recorded) {
+            record(&mut hits[at], result.as_ref(), true);
+            if let (Some(outcome), Some(reset_after)) = (&mut hits[at].outcome, reset_after) {
+                lengthen_wait(outcome, reset_after);
+            }
+            self.failure = self.failure.take().or(result.map(drop).or_else(unless_denial).err());
+        }
         let results = checked.into_iter().map(|result| result.map(|decision| (decision, None))).chain(reserved);
         for (group, result) in checks.into_iter().chain(reserving).zip(results) {
             let names_policy = group.iter().any(|at| hits[*at].names_policy());
             let decided = result.as_ref().map(|(decision, _)| decision);
             for at in &group {
                 record(&mut hits[*at], decided, names_policy);
-                self.dropped.review(client, &mut hits[*at]);
             }
             match result {
                 Ok((decision, reserved)) if decision.allowed && hits[group[0]].action == Action::Charge => {
@@ -227,29 +245,76 @@ impl<'a> Steps<'a> {
 /// Adds the cost of `hit` to its counter if the cluster found that it does not fit.
 async fn count_past_limit(client: &Client, hit: &mut Hit) {
     // A policy in shadow mode has charged it even so.
-    let is_uncounted = |outcome: &&mut Outcome| outcome.is_over && !outcome.is_charged && !outcome.is_fallback;
-    let Some(outcome) = hit.outcome.as_mut().filter(is_uncounted) else { return };
-    match client.adjust(hit.limit.policy(), &*hit.key, hit.cost.cast_signed()).await {
-        // The debt may have lengthened the wait.
-        Ok(after) => outcome.retry_after = outcome.retry_after.map(|wait| wait.max(after.reset_after)),
-        Err(error) => log_failure("a hit was not counted past its limit", &error),
+    let Some(mut outcome) = hit.outcome.filter(|outcome| outcome.is_over && !outcome.is_charged) else { return };
+    if outcome.is_fallback {
+        // A local share cannot count past its limit. If a rest stayed, costs of 0 would pass throughout the outage.
+        if outcome.remaining > 0 {
+            client.charge_local_share(to_limit(hit).cost(outcome.remaining).leave(Floor::NONE).into());
+        }
+    } else if !hit.is_durable() {
+        match adjust(client, hit, hit.cost.cast_signed()).await {
+            Ok(after) => lengthen_wait(&mut outcome, after.reset_after),
+            Err(error) => log_failure("a hit was not counted past its limit", &error),
+        }
+        hit.outcome = Some(outcome);
     }
 }
 
-/// Charges a hit that was only peeked at, if its key's allowance covers the cost. A floor of the balance keeps parallel hits
-/// from spending credits.
+/// Makes the wait of a denial cover the key's new debt.
+fn lengthen_wait(outcome: &mut Outcome, reset_after: Duration) {
+    outcome.retry_after = outcome.retry_after.map(|wait| wait.max(reset_after));
+}
+
+/// Takes a full counter one unit past its limit, at its first denial under a rule that declares nothing. Envoy may be
+/// reporting at the default cost, and asking with costs of 0, which pass until then.
+async fn count_first_denials(client: &Client, hits: &[Hit]) {
+    let is_first_denial = |hit: &&Hit| {
+        let is_just_full = |outcome: Outcome| {
+            let needed = outcome.used.saturating_add(hit.floor.of(outcome.limit));
+            // Under an override, a cost of 0 is denied once nothing is left.
+            let has_own_size = asked_size(hit) == Some(outcome.limit);
+            outcome.is_over && !outcome.is_fallback && has_own_size && needed == outcome.limit
+        };
+        // The rollback of another hit may have made room.
+        let is_alone = || hits.iter().filter(|other| other.counter() == hit.counter()).count() == 1;
+        let is_undeclared = hit.terms.past_use.is_none() && !hit.terms.reserves;
+        is_undeclared && hit.action == Action::Charge && hit.outcome.is_some_and(is_just_full) && is_alone()
+    };
+    let counted = hits.iter().filter(is_first_denial).map(|hit| adjust(client, hit, 1).fail_fast().into_future());
+    for error in join_all(counted).await.into_iter().filter_map(Result::err) {
+        log_failure("a hit was not counted past its limit", &error);
+    }
+}
+
+/// Charges a hit that was only peeked at, if its key's allowance covers the cost.
 async fn count_within_allowance(client: &Client, hit: &mut Hit) {
-    let Some(outcome) = hit.outcome.as_mut().filter(|outcome| !outcome.is_fallback) else { return };
+    let Some(mut outcome) = hit.outcome.filter(|outcome| !outcome.is_fallback) else { return };
     let balance = outcome.credits.map_or(0, |balance| balance.max(0).unsigned_abs());
     if outcome.is_over || hit.cost > outcome.remaining.saturating_sub(balance) {
         return;
     }
-    match client.check(hit.limit.policy(), &*hit.key).cost(hit.cost).leave(balance).await {
-        Ok(decision) if decision.allowed => {
-            (outcome.remaining, outcome.is_charged) = (outcome.remaining - hit.cost, true);
+    // Parallel hits may have taken the allowance. A check could then start a block, and an adjustment spend credits.
+    let counted = match outcome.credits {
+        None => adjust(client, hit, hit.cost.cast_signed()).await.map(|_| true),
+        Some(_) if hit.terms.may_block => Ok(false),
+        Some(_) => {
+            let check = client.check(hit.limit.policy(), &*hit.key).cost(hit.cost).leave(balance);
+            check.await.map(|decision| decision.allowed)
         }
-        Ok(_) => {}
+    };
+    match counted {
+        Ok(true) => (outcome.remaining, outcome.is_charged) = (outcome.remaining - hit.cost, true),
+        Ok(false) => {}
         Err(error) => log_failure("a hit in shadow mode was not counted", &error),
+    }
+    hit.outcome = Some(outcome);
+}
+
+fn adjust<'a>(client: &'a Client, hit: &'a Hit, units: i64) -> Adjust<'a> {
+    let adjust = client.adjust(hit.limit.policy(), &*hit.key, units);
+    match hit.limit.length() {
+        Some(length) => adjust.window(length),
+        None => adjust,
     }
 }
 
@@ -268,7 +333,7 @@ fn to_check<'a>(hits: &'a [Hit], group: &[usize]) -> CheckSpec<'a> {
         // Envoy cannot delay a request, so a leaky bucket must not queue it.
         check = check.max_delay(Duration::ZERO);
     }
-    if members().all(|hit| is_peek(hit) || matches!(hit.action, Action::Meter | Action::Predict)) {
+    if members().all(|hit| is_peek(hit) || matches!(hit.action, Action::Meter | Action::Tally | Action::Predict)) {
         check.peek()
     } else {
         check
@@ -290,13 +355,16 @@ fn asks_past_limit(hit: &Hit) -> bool {
 }
 
 fn to_limit(hit: &Hit) -> quorate_client::Limit<'_> {
-    let limit = quorate_client::limit(hit.limit.policy(), &*hit.key)
+    let mut limit = quorate_client::limit(hit.limit.policy(), &*hit.key)
         .cost(if is_peek(hit) { 1 } else { hit.cost })
         .leave(hit.floor);
-    match asked_size(hit) {
-        Some(size) => limit.limit(size),
-        None => limit,
+    if let Some(size) = asked_size(hit) {
+        limit = limit.limit(size);
     }
+    if let Some(length) = hit.limit.length() {
+        limit = limit.window(length);
+    }
+    limit
 }
 
 /// Passes on `error`, unless it says that the check can never be allowed: Envoy would admit the request after an error.
@@ -319,18 +387,22 @@ fn record(hit: &mut Hit, result: Result<&Decision, &Error>, names_policy: bool) 
     let Some(decided) = decision.limits.iter().find(|one| (&*one.policy, &*one.key) == hit.counter()) else { return };
     // An override or a local share replaces the caller-supplied limit.
     let extra = u64::from(asks_past_limit(hit) && asked_size(hit) == Some(decided.limit));
+    let is_fallback = decision.decided_by == DecidedBy::Local;
+    // A local share never gets past its limit, so it is used up if at most the extra unit is left.
+    let is_share_used = is_fallback && asks_past_limit(hit) && decided.remaining <= 1;
     hit.outcome = Some(Outcome {
-        is_over: !decided.allowed && hit.action != Action::GiveBack,
+        is_over: (!decided.allowed || is_share_used) && hit.action != Action::GiveBack,
         is_shadow: decided.shadow,
-        is_fallback: decision.decided_by == DecidedBy::Local,
+        is_fallback,
         is_charged: decided.charged,
         credits: decided.credits(),
-        stamp: Some(decided.receipt.stamp),
+        used: decided.used,
         limit: decided.limit - extra,
         remaining: decided.remaining.saturating_sub(extra),
         reset_after: match hit.limit {
             // An unused key has nothing to recover from, but its window still ends.
             Limit::Window(window, _) if decided.reset_after.is_zero() => window.rest(decided.receipt.stamp),
+            Limit::Multiple(multiple, _) if decided.reset_after.is_zero() => multiple.length(),
             _ => decided.reset_after,
         },
         retry_after: decided.retry_after,

@@ -1,7 +1,8 @@
 //! The meaning of a cost. `docs/gateway/envoy.md` shows [`action`] as a table.
 //!
 //! A cost is a *price*, which a request pays to be admitted, or a *report* of what a request has already used. A call does
-//! not say which, so a rule declares that with `past_use`. For a rule that does not, `dropped_costs` makes up for a wrong guess.
+//! not say which, so a rule declares that with `past_use`. Only a rule with a unit may leave that out, because nothing is billed
+//! under it. Its stated costs then count as in envoyproxy/ratelimit, and the default cost is a price.
 
 use quorate_core::caps::UNITS;
 
@@ -46,15 +47,10 @@ pub(super) struct Terms {
     pub(super) names_policy: bool,
     /// It is also set while the gateway does not know the policy yet, so that no credits are spent by mistake.
     pub(super) has_credits: bool,
+    /// Whether a denial can start a block. It is also set while the gateway does not know the policy yet.
+    pub(super) may_block: bool,
     /// Whether the rule or the whole gateway is in shadow mode.
     pub(super) is_shadow: bool,
-}
-
-impl Terms {
-    /// Returns whether the gateway has to guess the kind of the costs. An estimate is always a price.
-    pub(super) fn is_undeclared(self) -> bool {
-        self.past_use.is_none() && !self.reserves
-    }
 }
 
 /// The effect of a cost on its counter.
@@ -64,32 +60,47 @@ pub(super) enum Action {
     Charge,
     /// Counts the cost in any case, even past the limit.
     Report,
+    /// Counts the cost if it fits, if need be after an outage.
+    ReportWithinLimit,
     /// Counts nothing, and asks whether the key has run out.
     Ask,
     /// Subtracts the cost.
     GiveBack,
     /// Asks whether the cost would fit, and counts it if the allowance alone covers it.
     Meter,
+    /// Asks whether the cost would fit, and counts it in any case.
+    Tally,
     /// Counts nothing, and asks whether the cost would fit.
     Predict,
 }
 
 /// Returns what `cost` does under `terms`.
 pub(super) fn action(cost: Cost, terms: Terms) -> Action {
-    // A customer has paid for its credits. Negative hits would return those first, and a settlement could take them.
-    let spares_credits = terms.is_shadow && terms.has_credits;
+    let action = enforced_action(cost, terms);
+    if !terms.is_shadow {
+        return action;
+    }
+    match action {
+        // A customer has paid for its credits. Negative hits would return those first, and a settlement could take them.
+        Action::GiveBack if terms.has_credits => Action::Predict,
+        Action::Charge if terms.reserves && (terms.has_credits || terms.may_block) => Action::Predict,
+        Action::Charge | Action::Report if terms.has_credits => Action::Meter,
+        // A denied check would start a block, and a denied peek does not.
+        Action::Charge if terms.may_block => Action::Meter,
+        Action::Report if terms.may_block => Action::Tally,
+        _ => action,
+    }
+}
+
+fn enforced_action(cost: Cost, terms: Terms) -> Action {
+    debug_assert!(terms.past_use.is_some() || terms.reserves || !terms.names_policy, "such a rule does not load");
     match (cost.source, terms.past_use) {
-        _ if cost.is_negative && spares_credits => Action::Predict,
         _ if cost.is_negative => Action::GiveBack,
         _ if cost.units == 0 => Action::Ask,
-        _ if spares_credits && terms.reserves => Action::Predict,
-        _ if spares_credits => Action::Meter,
         _ if terms.reserves => Action::Charge,
         // Envoy also reports a request that it has refused, at the default cost. That must add no debt.
         (Source::Default, Some(true)) if terms.names_policy => Action::Charge,
-        (_, Some(true)) => Action::Report,
-        // A wrong guess must not make a customer pay for a request that was denied.
-        (Source::Own, None) if !terms.has_credits => Action::Report,
-        _ => Action::Charge,
+        (_, Some(true)) | (Source::Own | Source::Request, None) => Action::Report,
+        (_, Some(false)) | (Source::Default, None) => Action::Charge,
     }
 }

@@ -27,7 +27,7 @@ pub(super) enum CallError {
     #[error("the limit of descriptors[{0}] has no known unit")]
     NoUnit(usize),
     #[error(
-        "the gateway is overloaded: {} descriptors are in progress; nothing was charged",
+        "the gateway is overloaded: {} descriptors are in progress; no price was charged",
         caps::DESCRIPTORS_IN_STEPS
     )]
     Overloaded,

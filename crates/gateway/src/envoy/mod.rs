@@ -13,7 +13,6 @@ mod caps;
 mod charge;
 mod config;
 mod cost;
-mod dropped_costs;
 mod error;
 mod key;
 mod metadata;
@@ -21,6 +20,7 @@ mod metadata;
 pub mod proto;
 mod provision;
 mod reload;
+mod reports;
 mod request_limits;
 mod reservations;
 mod response;
@@ -34,6 +34,7 @@ mod xds;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use quorate_client::Client;
@@ -42,14 +43,14 @@ use quorate_client::limits::Limits;
 use quorate_http::throttle::Throttle;
 use quorate_http::unserved::{NotServed, Reason};
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use self::config::Config;
 pub use self::config::{ConfigError, Problem, Summary, validate};
-use self::dropped_costs::DroppedCosts;
 use self::error::CallError;
 use self::proto::{RateLimitRequest, RateLimitResponse, RateLimitService, RateLimitServiceServer};
+use self::reports::Reports;
 use self::request_limits::RequestLimits;
 use self::reservations::Settlement;
 use self::response::Answer;
@@ -76,12 +77,14 @@ struct Shared {
     first_snapshot: Mutex<Option<reload::Snapshot>>,
     /// Whether the client has ever known the policies of all windows that the rules use.
     has_windows: AtomicBool,
+    /// Whether the service is meant to have rules from files.
+    has_files: bool,
     missing: MissingPolicies,
     /// One permit for each of [`caps::DESCRIPTORS_IN_STEPS`].
     steps: Arc<Semaphore>,
     stats: Stats,
     failure_log: Throttle,
-    dropped: DroppedCosts,
+    reports: Reports,
 }
 
 /// Marks a response of the rate limit service as a denial, which its status does not show.
@@ -105,17 +108,18 @@ impl Settings {
 }
 
 impl Rls {
-    /// Loads the configuration. If its [directory](Settings::directory) does not exist, calls fail until it does.
+    /// Loads the configuration. If the settings name no [directory](Settings::directory) and the default one does not
+    /// exist, calls fail until it does.
     ///
     /// # Errors
-    /// Returns the mistakes in the files, unless `force_start_without_initial_config` is set, or those in the settings
-    /// for xDS.
+    /// Returns the mistakes in the files, or that there are none, unless `force_start_without_initial_config` is set. Also
+    /// returns those in the settings for xDS.
     pub fn new(settings: Settings, client: Client) -> Result<Rls, ConfigError> {
         settings.review();
         let subscription = settings.subscription()?;
-        let directory = settings.directory();
         let snapshot = if subscription.is_some() { Ok(Vec::new()) } else { reload::read(&settings) };
-        let is_absent = directory.try_exists().is_ok_and(|exists| !exists);
+        let has_files = subscription.is_none() && (settings.names_directory() || !reload::is_absent(&settings));
+        let reports = Reports::new(client.clone());
         let (config, first_snapshot, has_windows, stats, failure_log) = Default::default();
         let steps = Arc::new(Semaphore::new(caps::DESCRIPTORS_IN_STEPS));
         let rls = Rls(Arc::new(Shared {
@@ -126,23 +130,22 @@ impl Rls {
             subscription,
             first_snapshot,
             has_windows,
+            has_files,
             missing: MissingPolicies::default(),
             steps,
             stats,
             failure_log,
-            dropped: DroppedCosts::default(),
+            reports,
         }));
         if rls.0.subscription.is_some() {
             tracing::info!("Envoy's rate limit service waits for its rules from the xDS server");
-        } else if !is_absent {
+        } else if has_files {
             match rls.install(&snapshot) {
                 Err(error) if rls.0.settings.force_start_without_initial_config => reload::log_refusal(&error),
                 result => result?,
             }
-        } else if directory == Settings::default().directory() {
-            tracing::info!("Envoy's rate limit service has no configuration; RUNTIME_ROOT says where to find one");
         } else {
-            tracing::warn!(?directory, "{}", reload::absence_warning(&rls.0.settings));
+            tracing::info!("Envoy's rate limit service has no configuration; RUNTIME_ROOT says where to find one");
         }
         // A gateway that may run without rules is ready now, and rules that come later get time for their policies.
         let needs_windows =
@@ -178,12 +181,13 @@ impl Rls {
         tokio::join!(rules, self.watch_policies(&admin));
     }
 
-    /// Returns whether the health check should pass: the policies of the rules' units exist, some rule has its policy, and
-    /// a domain is loaded if the settings require one. With xDS, it also waits for the first set, unless `force_start_without_initial_config`
-    /// is set.
+    /// Returns whether the health check should pass: the files have loaded, the policies of the rules' units exist, some
+    /// rule has its policy, and a domain is loaded if the settings require one. With xDS, it also waits for the first set,
+    /// unless `force_start_without_initial_config` is set.
     pub fn is_ready(&self) -> bool {
         let has_no_rules = || self.0.config.load().is_some() && !self.has_domains();
         (self.0.has_windows.load(Ordering::Relaxed) || (self.0.subscription.is_some() && has_no_rules()))
+            && (!self.0.has_files || self.0.config.load().is_some())
             && !self.0.missing.fails_health_check()
             && (!self.0.settings.healthy_with_at_least_one_config_loaded || self.has_domains())
     }
@@ -191,6 +195,23 @@ impl Rls {
     /// Appends the metrics `ratelimit_service_*` in the Prometheus text format.
     pub fn write_metrics(&self, out: &mut String) {
         let _ = self.0.stats.write_prometheus(out, self.0.settings.prometheus_response_time_as_milliseconds);
+    }
+
+    /// Returns the number of reports and settlements that wait for the cluster.
+    pub(crate) fn queued_reports(&self) -> usize {
+        self.0.reports.queued()
+    }
+
+    /// Waits up to `timeout` for the charges that have outlived their calls. Call it once no more calls arrive.
+    pub async fn finish(&self, timeout: Duration) {
+        let until = Instant::now() + timeout;
+        while self.queued_reports() > 0 || self.0.steps.available_permits() < caps::DESCRIPTORS_IN_STEPS {
+            if Instant::now() >= until {
+                let reports = self.queued_reports();
+                return tracing::error!(reports, "stopping before the cluster has confirmed all charges");
+            }
+            sleep(caps::REPORT_DRAIN_INTERVAL).await;
+        }
     }
 
     fn awaits_xds(&self) -> bool {
@@ -207,12 +228,11 @@ impl Rls {
     }
 
     async fn charge(&self, request: &RateLimitRequest) -> Result<RequestLimits, CallError> {
-        let Shared { settings, client, config, stats, .. } = &*self.0;
-        let has_credits = |policy: &str| client.has_credits(policy);
-        let mut requested = RequestLimits::new(request, config.load().as_deref(), settings, stats, has_credits)?;
+        let Shared { settings, client, config, stats, reports, .. } = &*self.0;
+        let mut requested = RequestLimits::new(request, config.load().as_deref(), settings, stats, client)?;
         let admits_all = settings.shadow_mode;
         if charge::is_one_check(&requested, admits_all) {
-            charge::at_once(client, &self.0.dropped, &mut requested.hits).await?;
+            charge::at_once(client, &mut requested.hits).await?;
             return Ok(requested);
         }
         // The steps get their own task, because Envoy cancels a call when its timeout passes.
@@ -221,12 +241,16 @@ impl Rls {
             return Err(CallError::NoLimits);
         }
         let calls = requested.hits.len() + requested.settlements.iter().map(Settlement::len).sum::<usize>();
-        let permits = self.0.steps.clone().try_acquire_many_owned(calls as u32);
-        let (permits, shared) = (permits.map_err(|_| CallError::Overloaded)?, Arc::clone(&self.0));
+        let Ok(permits) = self.0.steps.clone().try_acquire_many_owned(calls as u32) else {
+            let sent = requested.hits.iter().filter(|hit| hit.same_as.is_none());
+            sent.filter(|hit| hit.is_durable()).for_each(|hit| reports.defer(hit));
+            return Err(CallError::Overloaded);
+        };
+        let shared = Arc::clone(&self.0);
         let steps = tokio::spawn(async move {
             let _permits = permits;
-            let Shared { client, dropped, .. } = &*shared;
-            charge::in_steps(client, limits.as_ref(), dropped, &mut requested, admits_all).await.map(|()| requested)
+            let Shared { client, reports, .. } = &*shared;
+            charge::in_steps(client, limits.as_ref(), reports, &mut requested, admits_all).await.map(|()| requested)
         });
         Ok(steps.await??)
     }

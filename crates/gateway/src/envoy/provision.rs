@@ -1,21 +1,28 @@
 //! Creates the policies of the [windows](Window) if the cluster lacks them.
 //!
 //! Only missing policies are sent, and only against the version of the policy set in which they were missing. So an
-//! operator's changes stay, and of several gateways that start at once, one creates them.
+//! operator's changes stay, and of several gateways that start at once, one creates them. The one change of an existing
+//! policy removes the escrow that release 0.7.0 gave `envoy/hour` unasked.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
 
 use quorate_client::admin::Admin;
 use quorate_client::{Error, ErrorKind};
+use quorate_core::PolicyDef;
+use quorate_core::text::escape;
 use tokio::time::{Instant, sleep};
 
-use super::window::Window;
+use super::window::{Multiple, Window};
 use super::{Rls, caps};
+use crate::metrics;
+use crate::policy_use::PolicyUse;
 
 /// The label of these rules in the metrics.
 const RULES: &str = "envoy";
 const BY_HAND: &str = "quorate-gateway policies | quorate policy apply -f -";
+/// The description of `envoy/hour` in release 0.7.0. With any other, its escrow is the operator's choice.
+const ESCROWED_HOUR_DESCRIPTION: &str = "Counters of quorate-gateway for Envoy";
 
 impl Rls {
     /// Keeps the policies in place, and warns of rules that name a policy that does not exist. Never returns.
@@ -35,16 +42,20 @@ impl Rls {
                 tracing::warn!("{warning}");
             }
             warned.uses = survey.warnings;
-            if !survey.lacks_windows {
+            for conflict in survey.conflicts.iter().filter(|conflict| !warned.conflicts.contains(conflict)) {
+                tracing::error!("{conflict}");
+            }
+            warned.conflicts = survey.conflicts;
+            if !survey.is_outdated {
                 warned.failure = None;
                 sleep(caps::POLICY_INTERVAL).await;
                 continue;
             }
             if Instant::now() >= next_attempt {
-                let failure = create_missing(admin).await.err();
+                let failure = update(admin).await.err();
                 let kind = failure.as_ref().map(Error::kind);
                 if let Some(error) = failure.filter(|_| kind != warned.failure) {
-                    tracing::warn!(%error, "cannot create the policies envoy/*; retrying. Or run: {BY_HAND}");
+                    tracing::warn!(%error, "cannot update the policies envoy/*; retrying. Or run: {BY_HAND}");
                 }
                 warned.failure = kind;
                 let is_refused = kind == Some(ErrorKind::Forbidden);
@@ -61,6 +72,7 @@ impl Rls {
         let config = self.0.config.load_full().filter(|config| !config.is_empty());
         let Some(config) = config else {
             self.0.missing.record(RULES, 0, false);
+            metrics::policy_conflicts(0);
             return Some(Survey::default());
         };
         if self.0.client.topology().shards.is_empty() {
@@ -76,19 +88,28 @@ impl Rls {
         let has_no_policy = !unknown.is_empty() && unknown.len() == config.policies().len();
         self.0.missing.record(RULES, windows.len() + unknown.len(), !windows.is_empty() || has_no_policy);
         // A descriptor's own limit can have any unit, so all windows are wanted.
-        let lacks_windows = Window::policies().iter().any(|policy| !present.contains(&*policy.name));
+        let is_outdated = Window::policies().iter().any(|wanted| update_for(wanted, set.named(&wanted.name)).is_some());
+        let conflict = |((name, usage), (file, line)): (&(String, PolicyUse), &(String, usize))| {
+            let (refusal, file) = (usage.refusal(set.named(name)?)?, escape::line(file));
+            Some(format!("{file}:{line}: the rule stays in force as far as it can, but policy {name:?} {refusal}"))
+        };
+        let conflicts: Vec<String> = config.policy_places.iter().filter_map(conflict).collect();
+        metrics::policy_conflicts(conflicts.len() + usize::from(is_outdated));
         let warnings = config
             .policy_places
             .iter()
             .filter_map(|((name, usage), (file, line))| usage.warning(set.named(name)?, file, *line));
         let unknown = unknown.into_iter().map(str::to_owned).collect();
-        Some(Survey { lacks_windows, unknown, warnings: warnings.collect() })
+        Some(Survey { is_outdated, unknown, conflicts, warnings: warnings.collect() })
     }
 }
 
 #[derive(Default)]
 pub(super) struct Survey {
-    lacks_windows: bool,
+    /// Whether the policies of the windows need an update.
+    pub(super) is_outdated: bool,
+    /// The uses of policies that `validate` would refuse.
+    pub(super) conflicts: Vec<String>,
     /// The other policies that rules name and the cluster lacks.
     unknown: Vec<String>,
     /// The uses of policies that work, but probably not as meant.
@@ -100,27 +121,72 @@ pub(super) struct Survey {
 struct Warned {
     unknown: Vec<String>,
     uses: Vec<String>,
+    conflicts: Vec<String>,
     failure: Option<ErrorKind>,
 }
 
-async fn create_missing(admin: &Admin) -> Result<(), Error> {
+/// Returns the definition to apply for the built-in policy `wanted`, unless the `present` one can stay.
+fn update_for(wanted: &PolicyDef, present: Option<&PolicyDef>) -> Option<PolicyDef> {
+    let Some(present) = present else { return Some(wanted.clone()) };
+    let built_in_escrow = Window::policies()[Window::Minute as usize].escrow;
+    let has_unasked_escrow = present.name == Window::Hour.policy()
+        && present.description == ESCROWED_HOUR_DESCRIPTION
+        && present.escrow == built_in_escrow;
+    has_unasked_escrow.then(|| {
+        let mut updated = present.clone();
+        (updated.escrow, updated.description) = (None, wanted.description.clone());
+        updated
+    })
+}
+
+async fn update(admin: &Admin) -> Result<(), Error> {
     let (policies, current) = (admin.policies(), admin.policies().list().await?);
-    let missing = Window::policies().iter().filter(|policy| current.named(&policy.name).is_none());
-    let mut missing: Vec<_> = missing.cloned().collect();
-    if missing.is_empty() {
+    let updates = Window::policies().iter().filter_map(|wanted| update_for(wanted, current.named(&wanted.name)));
+    let mut updates: Vec<_> = updates.collect();
+    if updates.is_empty() {
         return Ok(());
     }
-    let mut applied = policies.apply(&missing).expect_version(current.version()).await;
-    // Below cluster version 4, a node refuses an escrow together with callers' limits, as invalid or as too early.
+    let mut applied = policies.apply(&updates).expect_version(current.version()).await;
+    // Below cluster version 4, a node refuses callers' windows, and an escrow together with callers' limits, as invalid or as
+    // too early.
     if applied.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Conflict)) {
-        missing.iter_mut().for_each(|policy| policy.escrow = None);
-        applied = policies.apply(&missing).expect_version(current.version()).await;
+        updates.retain(|policy| policy.name != Multiple::POLICY);
+        updates.iter_mut().for_each(|policy| policy.escrow = None);
+        if !updates.is_empty() {
+            applied = policies.apply(&updates).expect_version(current.version()).await;
+        }
     }
     match applied {
-        Ok(applied) => tracing::info!(version = %applied.version, "created the policies envoy/*"),
+        Ok(applied) => tracing::info!(version = %applied.version, "updated the policies envoy/*"),
         // Another gateway or an operator was faster. The next survey shows what is still missing.
         Err(error) if error.kind() == ErrorKind::Conflict && policies.list().await?.version() != current.version() => {}
         Err(error) => return Err(error),
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::OnUnavailable;
+
+    use super::*;
+
+    #[test]
+    fn only_windows_of_a_minute_or_less_have_an_escrow() {
+        let escrowed = Window::policies().iter().filter(|policy| policy.escrow.is_some());
+        assert_eq!(Vec::from_iter(escrowed.map(|policy| &*policy.name)), ["envoy/second", "envoy/minute"]);
+    }
+
+    #[test]
+    fn unasked_escrow_of_the_hour_is_removed_and_other_edits_stay() {
+        let [minute, hour] = [Window::Minute, Window::Hour].map(|window| &Window::policies()[window as usize]);
+        let mut edited = hour.clone();
+        edited.on_unavailable = OnUnavailable::FailOpen;
+        let mut present = edited.clone();
+        present.escrow = minute.escrow;
+        assert_eq!(update_for(hour, Some(&present)), None, "the operator has added this escrow");
+        present.description = "Counters of quorate-gateway for Envoy".into();
+        assert_eq!(update_for(hour, Some(&present)), Some(edited));
+        assert_eq!(update_for(minute, Some(minute)), None);
+    }
 }

@@ -1,14 +1,13 @@
 //! Loads the configuration at the start, and again whenever the contents of its files change.
 //!
 //! Comparing contents notices every kind of change: a file edited in place, a replaced link, or a swapped ConfigMap. A
-//! set with a mistake is refused as a whole, and the previous one stays.
+//! set with a mistake is refused as a whole, and the previous one stays. So is a directory without files.
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_core::text::escape;
 use tokio::time::sleep;
 
 use super::config::{self, ConfigError, Source};
@@ -19,17 +18,25 @@ use crate::metrics;
 pub(super) type Snapshot = Result<Vec<Source>, ConfigError>;
 
 pub(super) fn read(settings: &Settings) -> Snapshot {
+    if is_absent(settings) {
+        return Err(absence(settings));
+    }
     config::read(&[settings.directory()], settings.runtime_ignoredotfiles)
 }
 
-/// Returns the warning for a directory that does not exist.
-pub(super) fn absence_warning(settings: &Settings) -> String {
-    let guess = corrected_setting(settings).map(|setting| format!("; did you mean {}?", escape::line(&setting)));
-    format!(
-        "the directory does not exist, so Envoy's calls fail{} The health check fails for that only with \
-         HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED=true",
-        guess.as_deref().unwrap_or(".")
-    )
+pub(super) fn is_absent(settings: &Settings) -> bool {
+    settings.directory().try_exists().is_ok_and(|exists| !exists)
+}
+
+/// Returns the error for a directory that does not exist.
+fn absence(settings: &Settings) -> ConfigError {
+    let advice = match corrected_setting(settings) {
+        Some(setting) => format!("did you mean {setting}?"),
+        None => {
+            "correct RUNTIME_ROOT and RUNTIME_SUBDIRECTORY, or unset them if this gateway serves no Envoy".to_owned()
+        }
+    };
+    ConfigError::of_path(&settings.directory(), format!("the directory does not exist; {advice}"))
 }
 
 /// Returns the setting that would select the YAML files in `RUNTIME_ROOT` itself, if there are any.
@@ -51,12 +58,20 @@ impl Rls {
     pub(super) fn install(&self, snapshot: &Snapshot) -> Result<(), ConfigError> {
         let (settings, stats) = (&self.0.settings, &self.0.stats);
         let loaded = snapshot.as_ref().map_err(Clone::clone).and_then(|sources| {
+            if sources.is_empty() && !settings.uses_xds() && (settings.names_directory() || self.has_domains()) {
+                return Err(ConfigError::of_path(&settings.directory(), config::NO_FILES));
+            }
             // A file on which the YAML parser panics must not end all later reloads.
             catch_unwind(AssertUnwindSafe(|| config::load(sources, settings, stats))).unwrap_or_else(|_| {
                 Err(ConfigError::of_path(&settings.directory(), "the YAML parser failed on a file"))
             })
         });
         let result = loaded.map(|(config, summary)| {
+            if let Some(previous) = self.0.config.load().as_ref() {
+                for domain in previous.domain_names().filter(|name| config.domain(name).is_none()) {
+                    tracing::warn!(?domain, "the rules of a domain are gone, so its requests are no longer limited");
+                }
+            }
             self.0.config.store(Some(Arc::new(config)));
             summary.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
             tracing::info!("loaded the rate limit configuration: {summary}");

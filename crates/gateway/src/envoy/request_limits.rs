@@ -4,8 +4,10 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_client::Client;
 use quorate_client::identity::bound_key;
-use quorate_core::{Floor, Stamp};
+use quorate_client::identity::envoy::is_secret_name;
+use quorate_core::{AlgorithmDef, Floor, Mode, PolicyDef};
 
 use super::config::{Config, Level, Limit, Rule};
 use super::cost::{self, Action, Cost, Source, Terms};
@@ -13,8 +15,8 @@ use super::error::CallError;
 use super::proto::{Code, DescriptorStatus, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, Unit};
 use super::reservations::{Reserved, Settlement};
 use super::stats::{self, RuleStats, Stats};
-use super::window::Window;
-use super::{Settings, caps, dropped_costs, key};
+use super::window::{Multiple, Window};
+use super::{Settings, caps, key};
 
 /// The work that a request asks for.
 pub(super) struct RequestLimits {
@@ -68,8 +70,8 @@ pub(super) struct Outcome {
     pub(super) is_charged: bool,
     /// The key's balance, if its policy has credits.
     pub(super) credits: Option<i64>,
-    /// The time of the decision, or `None` if an error stands for one.
-    pub(super) stamp: Option<Stamp>,
+    /// The units that count, even past the limit.
+    pub(super) used: u64,
     pub(super) limit: u64,
     pub(super) remaining: u64,
     pub(super) reset_after: Duration,
@@ -90,6 +92,11 @@ impl Hit {
 
     pub(super) fn is_past_use(&self) -> bool {
         self.terms.past_use == Some(true)
+    }
+
+    /// Returns whether the cost must be recorded through an outage.
+    pub(super) fn is_durable(&self) -> bool {
+        self.names_policy() && matches!(self.action, Action::Report | Action::ReportWithinLimit)
     }
 
     /// Returns whether the cost is one for the whole request, which a plain key pays once under any number of rules.
@@ -113,7 +120,7 @@ impl RequestLimits {
         config: Option<&Config>,
         settings: &Settings,
         stats: &Stats,
-        has_credits: impl Fn(&str) -> bool,
+        client: &Client,
     ) -> Result<RequestLimits, CallError> {
         validate(request)?;
         let count = request.descriptors.len();
@@ -130,7 +137,7 @@ impl RequestLimits {
             stats.domain_not_found.add(count as u64);
             return Ok(requested);
         };
-        let planner = Planner { request, config, settings, stats, has_credits };
+        let planner = Planner { request, config, settings, stats, client };
         let (mut replaced, mut unlimited) = (HashSet::new(), 0);
         for (position, descriptor) in request.descriptors.iter().enumerate() {
             if let Some(settlement) = Settlement::of(descriptor, position)? {
@@ -148,6 +155,7 @@ impl RequestLimits {
         }
         requested.hits.retain(|hit| !hit.rule.as_ref().is_some_and(|rule| replaced.contains(&*rule.name)));
         requested.link_plain_keys();
+        requested.mark_lone_report();
         requested.has_free_quota =
             settings.quota_mode && requested.hits.len() + requested.settlements.len() + unlimited < count;
         Ok(requested)
@@ -171,7 +179,8 @@ impl RequestLimits {
         // A shadow rule does not meter what another rule counts.
         let mut counted: HashSet<_> = self.hits.iter().filter(|hit| is_charged(hit)).map(Hit::counter).collect();
         let mut is_repeat = |hit| Hit::is_paid_once(hit) && !counted.insert(Hit::counter(hit));
-        let repeats: Vec<bool> = self.hits.iter().map(|hit| hit.action == Action::Meter && is_repeat(hit)).collect();
+        let is_metered = |hit: &Hit| matches!(hit.action, Action::Meter | Action::Tally);
+        let repeats: Vec<bool> = self.hits.iter().map(|hit| is_metered(hit) && is_repeat(hit)).collect();
         for (hit, _) in self.hits.iter_mut().zip(repeats).filter(|(_, is_repeat)| *is_repeat) {
             hit.action = Action::Predict;
         }
@@ -189,6 +198,19 @@ impl RequestLimits {
             } else if action == Action::Report {
                 (first.action, first.terms.past_use) = (action, terms.past_use);
             }
+        }
+    }
+
+    /// Lets a report at the default cost outlast an outage, if no other counter could deny its request.
+    fn mark_lone_report(&mut self) {
+        let mut sent = self.hits.iter_mut().filter(|hit| hit.same_as.is_none());
+        if let (Some(hit), None) = (sent.next(), sent.next())
+            && hit.action == Action::Charge
+            && hit.is_past_use()
+            && !hit.terms.reserves
+            && hit.reserve.is_none()
+        {
+            hit.action = Action::ReportWithinLimit;
         }
     }
 
@@ -228,15 +250,38 @@ enum Resolved {
     Limited(Hit),
 }
 
-struct Planner<'a, F> {
+/// The properties of a policy that decide how a rule can use it.
+#[derive(Clone, Copy)]
+struct Traits {
+    has_credits: bool,
+    may_block: bool,
+    is_leaky: bool,
+    takes_size: bool,
+}
+
+impl Traits {
+    /// The safe assumptions about a policy that the client does not know yet.
+    const UNKNOWN: Traits = Traits { has_credits: true, may_block: true, is_leaky: false, takes_size: true };
+
+    fn of(policy: &PolicyDef) -> Traits {
+        Traits {
+            has_credits: policy.credits,
+            may_block: policy.block_for.is_some() && policy.mode == Mode::Enforce,
+            is_leaky: matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. }),
+            takes_size: policy.caller_limit,
+        }
+    }
+}
+
+struct Planner<'a> {
     request: &'a RateLimitRequest,
     config: &'a Config,
     settings: &'a Settings,
     stats: &'a Stats,
-    has_credits: F,
+    client: &'a Client,
 }
 
-impl<F: Fn(&str) -> bool> Planner<'_, F> {
+impl Planner<'_> {
     /// Finds the limit of a descriptor, and adds the names that its rule replaces to `replaced`.
     fn resolve<'a>(
         &self,
@@ -246,12 +291,16 @@ impl<F: Fn(&str) -> bool> Planner<'_, F> {
         replaced: &mut HashSet<&'a str>,
     ) -> Result<Resolved, CallError> {
         let name = &*self.request.domain;
-        let found = domain.find(&descriptor.entries, |key| self.settings.hashes(key) || self.config.hashes(name, key));
-        let (limit, key, is_plain, rule, stats) = if let Some(own) = &descriptor.limit {
+        let is_secret = |key: &str| self.settings.hashes(key) || self.config.hashes(name, key) || is_secret_name(key);
+        let found = domain.find(&descriptor.entries, is_secret);
+        let (mut limit, key, is_plain, rule, stats) = if let Some(own) = &descriptor.limit {
             let stats = self.stats.of_values(stats::metric_name(name, found.entries()));
             let stats = stats.unwrap_or_else(|| self.stats.of_rule(&stats::metric_name(name, [("override", "")])));
             let limit = self.own_limit(own).ok_or(CallError::NoUnit(position))?;
-            (limit, key::counter(self.settings, name, found.entries()), false, None, stats)
+            // All multiples share a policy, and each needs its own counter.
+            let length = limit.length().map(|length| format!("{}s", length.as_secs()));
+            let entries = found.entries().chain(length.as_deref().map(|length| ("window", length)));
+            (limit, key::counter(self.settings, name, entries), false, None, stats)
         } else {
             let Some(rule) = found.rule else { return Ok(Resolved::Unmatched) };
             replaced.extend(rule.replaces.iter().map(String::as_str));
@@ -267,20 +316,27 @@ impl<F: Fn(&str) -> bool> Planner<'_, F> {
             (limit, key, plain.is_some(), Some(rule), stats)
         };
         let names_policy = matches!(limit, Limit::Policy(..));
+        let is_shadow = self.settings.shadow_mode || rule.is_some_and(|rule| rule.is_shadow);
+        let traits = (names_policy || is_shadow).then(|| self.client.with_policy(limit.policy(), Traits::of));
+        let traits = traits.flatten().unwrap_or(Traits::UNKNOWN);
+        // A call that fails limits nothing, so a rule goes without what its policy would refuse. An alert reports that.
+        if let Limit::Policy(_, size) = &mut limit
+            && !traits.takes_size
+        {
+            *size = None;
+        }
         let reserve = rule.and_then(|rule| rule.reserve);
         let terms = Terms {
             // A limit from Envoy replaces the rule's, but does not change the kind of the costs.
             past_use: found.rule.and_then(|rule| rule.is_past_use).or(self.settings.past_use),
             reserves: reserve.is_some(),
             names_policy,
-            has_credits: names_policy && (self.has_credits)(limit.policy()),
-            is_shadow: self.settings.shadow_mode || rule.is_some_and(|rule| rule.is_shadow),
+            has_credits: names_policy && traits.has_credits,
+            may_block: traits.may_block,
+            is_shadow,
         };
         let stated = Cost::of(self.request, descriptor);
         let action = cost::action(stated, terms);
-        if action == Action::Ask && terms.is_undeclared() {
-            dropped_costs::announce(found.rule.map(Arc::as_ref));
-        }
         let cost = match reserve {
             _ if stated.is_negative && action != Action::GiveBack => 0,
             // A descriptor can bring its own estimate.
@@ -297,8 +353,8 @@ impl<F: Fn(&str) -> bool> Planner<'_, F> {
             same_as: None,
             cost,
             source: stated.source,
-            floor: rule.filter(|_| !is_free).map_or(Floor::NONE, |rule| rule.floor),
-            reserve: reserve.filter(|_| action == Action::Charge).map(|reserve| reserve.ttl),
+            floor: rule.filter(|_| !is_free && !traits.is_leaky).map_or(Floor::NONE, |rule| rule.floor),
+            reserve: reserve.filter(|_| action == Action::Charge && !traits.is_leaky).map(|reserve| reserve.ttl),
             action,
             terms,
             is_quota: self.settings.quota_mode || rule.is_some_and(|rule| rule.is_quota),
@@ -311,7 +367,13 @@ impl<F: Fn(&str) -> bool> Planner<'_, F> {
 
     fn own_limit(&self, own: &RateLimitOverride) -> Option<Limit> {
         let window = Window::of(Unit::try_from(own.unit).ok()?, self.settings.use_calendar_month_rate_limit)?;
-        let (window, size) = window.multiplied(own.unit_multiplier.unwrap_or(1), own.requests_per_unit);
-        Some(Limit::Window(window, size))
+        let multiple = Multiple { window, count: own.unit_multiplier.unwrap_or(1).max(1) };
+        let (nearest, scaled) = window.multiplied(multiple.count, own.requests_per_unit);
+        let exists = |policy: &str| self.client.with_policy(policy, |_| ()).is_some();
+        // No policy has a longer window than a year. If that of the multiples is missing, an alert reports it.
+        if nearest.length() <= multiple.length() || (!exists(Multiple::POLICY) && exists(nearest.policy())) {
+            return Some(Limit::Window(nearest, scaled));
+        }
+        Some(Limit::Multiple(multiple, own.requests_per_unit))
     }
 }

@@ -17,6 +17,7 @@ use quorate_core::caps::{LIMITS_PER_CHECK, UNITS};
 use super::caps;
 use super::error::CallError;
 use super::proto::RateLimitDescriptor;
+use super::reports::Reports;
 
 /// The field of the response's dynamic metadata that has the token.
 pub(super) const METADATA_FIELD: &str = "reservation";
@@ -65,14 +66,17 @@ impl Settlement {
         self.reserved.len()
     }
 
-    pub(super) async fn run(&self, limits: &Limits) -> Result<(), Error> {
-        let limits = &correcting(limits);
-        let settle = async |one: &Reserved| limits.settle(&one.handle, &vec![self.actual; one.limits]).await.map(drop);
-        join_all(self.reserved.iter().map(settle)).await.into_iter().collect()
+    pub(super) async fn run(&self, limits: &Limits, reports: &Reports) -> Result<(), Error> {
+        join_all(self.reserved.iter().map(|one| reports.settle(limits, one, self.actual))).await.into_iter().collect()
     }
 }
 
 impl Reserved {
+    /// Corrects the estimate to `actual`. It is safe to repeat.
+    pub(super) async fn settle(&self, limits: &Limits, actual: u64) -> Result<(), Error> {
+        correcting(limits).settle(&self.handle, &vec![actual; self.limits]).await.map(drop)
+    }
+
     pub(super) async fn refund(&self, limits: &Limits) -> Result<usize, Error> {
         correcting(limits).refund(&self.handle).await
     }

@@ -73,6 +73,7 @@ fn status(hit: &Hit) -> DescriptorStatus {
     let name = hit.rule.as_ref().map_or("", |rule| &rule.name);
     let (unit, name, reset_after) = match &hit.limit {
         Limit::Window(window, _) => (window.unit(), name, outcome.reset_after),
+        Limit::Multiple(multiple, _) => (multiple.window.unit(), name, outcome.reset_after),
         // Envoy presents this time as the one to wait, and a bucket allows a retry long before it is full.
         Limit::Policy(policy, _) => {
             let reset_after = outcome.retry_after.filter(|_| outcome.is_over).unwrap_or(outcome.reset_after);
@@ -86,12 +87,17 @@ fn status(hit: &Hit) -> DescriptorStatus {
             requests_per_unit: narrow(outcome.limit),
             unit: unit.into(),
             name: name.into(),
+            unit_multiplier: match hit.limit {
+                Limit::Multiple(multiple, _) => Some(multiple.count),
+                Limit::Window(..) | Limit::Policy(..) => None,
+            },
         }),
         limit_remaining: if outcome.is_over { 0 } else { narrow(outcome.remaining) },
         duration_until_reset: Some(prost_types::Duration {
             seconds: whole_seconds(reset_after).cast_signed(),
             nanos: 0,
         }),
+        shadow_over_limit: outcome.is_over && hit.is_shadow(),
     }
 }
 

@@ -50,11 +50,11 @@ pub struct Settings {
     /// Keep keys of up to 1,024 bytes whole, instead of 256; the counters of keys between these lengths start anew
     #[arg(long, env = "QUORATE_GATEWAY_LONG_KEYS", value_parser = boolean)]
     pub(super) long_keys: bool,
-    /// For rules without past_use: true if Envoy's costs report past use, false if they are prices [default: guess]
+    /// For rules without past_use: true if Envoy's costs report past use, false if they are prices
     #[arg(long, env = "QUORATE_GATEWAY_PAST_USE", value_name = "BOOL", value_parser = boolean)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(super) past_use: Option<bool>,
-    /// Hash the values of the entries with these keys, as hash_value does in a rule; their counters start anew
+    /// Also hash the values of the entries with these keys, as hash_value does in a rule; their counters start anew
     #[arg(long, env = "QUORATE_GATEWAY_HASH_VALUES", value_name = "KEYS", value_delimiter = ',')]
     pub(super) hash_values: Vec<String>,
     /// Add Retry-After to every denial, or to none [default: if a rule that names a policy denies]
@@ -101,6 +101,10 @@ pub struct Settings {
     #[arg(long, env = "RUNTIME_WATCH_ROOT", value_parser = boolean, hide = true)]
     runtime_watch_root: bool,
 
+    /// The listeners on which anyone can call the service, and the ways to close them.
+    #[arg(skip)]
+    pub(crate) open_listener: Option<&'static str>,
+
     #[command(flatten)]
     pub(super) xds: super::xds::Settings,
 }
@@ -113,6 +117,11 @@ impl Settings {
     /// Returns whether the values of all entries with this `key` are hashed, unless their rule says otherwise.
     pub(super) fn hashes(&self, key: &str) -> bool {
         self.hash_values.iter().any(|listed| listed.trim() == key)
+    }
+
+    /// Returns whether the settings name a directory, which must then have files.
+    pub(crate) fn names_directory(&self) -> bool {
+        self.directory() != Settings::default().directory()
     }
 
     /// Returns the directory of the YAML files.

@@ -15,6 +15,22 @@ static DEFS: LazyLock<Vec<PolicyDef>> = LazyLock::new(|| {
     quorate_core::policy::file::parse_file(POLICIES, "policies.toml").expect("the built-in policies are valid").defs
 });
 
+/// A window of several units, which starts at its first use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Multiple {
+    pub(super) window: Window,
+    pub(super) count: u32,
+}
+
+impl Multiple {
+    /// The policy of all such windows.
+    pub(super) const POLICY: &str = "envoy/custom";
+
+    pub(super) fn length(self) -> Duration {
+        self.window.length() * self.count
+    }
+}
+
 /// A fixed window. The variants are in the order of [`POLICIES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Window {
@@ -56,7 +72,13 @@ impl Window {
         }
     }
 
-    /// Converts a limit of `size` per `count` of these windows to the same rate per window that has a policy: the
+    /// Returns the length of the window. A calendar month counts as 30 days.
+    pub(super) fn length(self) -> Duration {
+        let fixed = if self == Window::CalendarMonth { Window::Month } else { self };
+        fixed.rest(Stamp(0))
+    }
+
+    /// Converts a limit of `size` per `count` of these windows to the same rate per single window: the
     /// shortest that is at least as long, or else a year. It rounds down, but not to zero.
     pub(super) fn multiplied(self, count: u32, size: u32) -> (Window, u32) {
         const FIXED: [Window; 6] =
@@ -64,8 +86,8 @@ impl Window {
         if count <= 1 {
             return (self, size);
         }
-        let length = |window: Window| window.rest(Stamp(0)).as_micros();
-        let wanted = length(if self == Window::CalendarMonth { Window::Month } else { self }) * u128::from(count);
+        let length = |window: Window| window.length().as_micros();
+        let wanted = length(self) * u128::from(count);
         let window = FIXED.into_iter().find(|window| length(*window) >= wanted).unwrap_or(Window::Year);
         let scaled = u32::try_from(u128::from(size) * length(window) / wanted).unwrap_or(u32::MAX);
         (window, scaled.max(size.min(1)))

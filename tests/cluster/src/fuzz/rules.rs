@@ -46,7 +46,7 @@ descriptors:
           <<: *usual
           name: other
           replaces: [{name: usual}]
-      - {key: plan, rate_limit: {policy: login}}
+      - {key: plan, rate_limit: {policy: login, past_use: false}}
       - {key: staff, rate_limit: {unlimited: true}}
 "#;
 

@@ -28,6 +28,16 @@ limit = 1
 window = "1d"
 caller_limit = true
 on_unavailable = "fail_open"
+
+# As release 0.7.0 created it.
+[[policy]]
+name = "envoy/hour"
+algorithm = "fixed_window"
+limit = 4_294_967_295
+window = "1h"
+caller_limit = true
+escrow = "2%"
+description = "Counters of quorate-gateway for Envoy"
 "#;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,9 +65,10 @@ async fn gateways_that_start_together_create_only_the_missing_policies() {
     until("every gateway is ready", || async { gateways.iter().all(Rls::is_ready).then_some(()) }).await;
 
     let after = admin.policies().list().await.expect("a node answers");
-    assert_eq!((after.version().0, after.as_slice().len()), (before.0 + 1, 9));
+    assert_eq!((after.version().0, after.as_slice().len()), (before.0 + 1, 10));
     let (edited, _) = admin.policies().get("envoy/day").await.expect("the policy exists");
     assert_eq!(edited.on_unavailable, OnUnavailable::FailOpen);
+    assert_eq!(after.named("envoy/hour").expect("the policy exists").escrow, None);
 
     for (gateway, expected) in gateways.iter().zip([Code::Ok, Code::Ok, Code::OverLimit]) {
         assert_eq!(ask(gateway, &[("user", "ann")], None).await.overall_code(), expected);
@@ -129,4 +140,23 @@ async fn tool_finds_a_hashed_key_from_its_plain_text() {
     let mut secret = tempfile::NamedTempFile::new().unwrap();
     secret.write_all(b"abc\r\n").unwrap();
     assert_eq!(end(command("quorate").args(["keys", "hash"]).stdin(secret.reopen().unwrap())).stdout.trim(), hash);
+}
+
+#[tokio::test]
+async fn health_names_an_override_on_a_plain_secret_and_the_command_that_moves_it() {
+    let cluster = Cluster::start(1);
+    let admin = init_cluster(cluster.endpoints(), Some(1)).await;
+    apply(&admin, &yearly("envoy/year", 5)).await;
+    let tool = |line: &str| run("quorate", line.split(' ').chain(["--endpoints", &cluster.endpoints()[0]]));
+    let hashed = "d|api_key=ba7816bf8f01cfea414140de5dae2223";
+    assert_eq!(tool("override set envoy/year d|api_key=abc --limit 0 --reason leaked").code, 0);
+    let health = until("the advice", || async { Some(tool("cluster health")).filter(|health| health.code == 0) }).await;
+    assert!(health.stdout.contains(&format!("`quorate override hash envoy/year '{hashed}'`")), "{health:?}");
+    assert!(!health.stdout.contains("abc"), "{health:?}");
+
+    assert_eq!(tool(&format!("override hash envoy/year {hashed}")).code, 0);
+    let moved = admin.override_list(None).await.expect("a node answers");
+    let moved = Vec::from_iter(moved.iter().map(|one| (&*one.value.key, one.value.limit, &*one.value.reason)));
+    assert_eq!(moved, [(hashed, Some(0), "leaked")]);
+    assert!(!tool("cluster health").stdout.contains("override"));
 }

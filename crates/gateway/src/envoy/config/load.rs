@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_client::identity::envoy::hashed;
+use quorate_client::identity::envoy::{hashed, is_secret_name};
 use quorate_core::caps::{RESERVATION, UNITS as UNITS_MAX};
 use quorate_core::text::diagnostics;
 use quorate_core::text::number::whole_in;
@@ -15,9 +15,8 @@ use super::budget::{self, Budget};
 use super::fields::{self, Fields, Reader};
 use super::files::Source;
 use super::problem::{ConfigError, Place, quoted};
-use super::scalar::Scalar;
 use super::tree::{Config, Level, Limit, Metric, Node, Reserve, Rule, is_exact};
-use super::{Summary, address, secrets, yaml};
+use super::{Summary, address, yaml};
 use crate::envoy::proto::Unit;
 use crate::envoy::stats::{self, Stats};
 use crate::envoy::window::Window;
@@ -25,6 +24,9 @@ use crate::envoy::{Settings, caps};
 use crate::policy_use::PolicyUse;
 
 const UNITS: &str = "second, minute, hour, day, week, month or year";
+const UNDECLARED: &str = "a rule that names a policy must say what its costs mean: past_use: false if a request pays them to be \
+                          admitted, past_use: true if Envoy reports them afterward, or reserve. QUORATE_GATEWAY_PAST_USE says it \
+                          for all rules";
 
 /// Loads `sources`. Rules that `stats` already knows by name keep their metrics.
 pub(in crate::envoy) fn load(
@@ -32,20 +34,10 @@ pub(in crate::envoy) fn load(
     settings: &Settings,
     stats: &Stats,
 ) -> Result<(Config, Summary), ConfigError> {
-    let (reader, config, domain_places, plain_secrets, hashed_keys, levels) = Default::default();
+    let (reader, config, domain_places, hashed_keys, levels) = Default::default();
     let budget = Budget::for_files(sources.iter().map(|source| source.bytes.len()).sum());
-    let mut loader = Loader {
-        settings,
-        stats,
-        reader,
-        config,
-        domain_places,
-        plain_secrets,
-        hashed_keys,
-        levels,
-        expanded_bytes: 0,
-        budget,
-    };
+    let mut loader =
+        Loader { settings, stats, reader, config, domain_places, hashed_keys, levels, expanded_bytes: 0, budget };
     sources.iter().for_each(|source| loader.file(source));
     let Loader { reader, config, .. } = loader;
     if !reader.errors.listed.is_empty() {
@@ -64,14 +56,21 @@ struct Loader<'a> {
     reader: Reader,
     config: Config,
     domain_places: HashMap<String, Place>,
-    /// The keys of the entries that have got a warning for their secrets.
-    plain_secrets: HashSet<String>,
     /// The keys of the entries that the present domain hashes.
     hashed_keys: HashSet<String>,
-    /// The `key` and `share_threshold` of each level down to the descriptor that is being read.
-    levels: Vec<(String, bool)>,
+    /// The descriptors down to the one that is being read.
+    levels: Vec<Ancestor>,
     expanded_bytes: usize,
     budget: Budget,
+}
+
+/// A descriptor, as far as it concerns the rules at and below it.
+struct Ancestor {
+    key: String,
+    line: usize,
+    shares_threshold: bool,
+    /// Whether its values may be hashed although neither it nor the settings say so.
+    is_hashed_by_default: bool,
 }
 
 impl Loader<'_> {
@@ -153,8 +152,9 @@ impl Loader<'_> {
         let (key, value) = (self.required_text(&fields, "key", node.line), self.reader.text(&fields, "value"));
         let is_named = key.is_some() && value.is_some();
         let (key, value) = (key.unwrap_or_default(), value.unwrap_or_default());
-        let is_hashed = self.is_hashed(&fields, key, node.line);
-        let hash = (is_hashed && is_exact(value)).then(|| hashed(value));
+        let choice = self.reader.choice(&fields, "hash_value").or(self.settings.hashes(key).then_some(true));
+        let is_hashed = self.is_hashed(key, choice);
+        let hash = (is_hashed == Some(true) && is_exact(value)).then(|| hashed(value));
         let path = stats::metric_name(path, [(key, hash.as_deref().unwrap_or(value))]);
         self.reader.enter(&path);
         let key_bytes = if level.has_key(key) { 0 } else { budget::DESCRIPTOR_BYTES };
@@ -163,7 +163,7 @@ impl Loader<'_> {
         }
         if let Some(advice) = address::mismatch(key, value) {
             let line = fields.get("value").unwrap_or(node).line;
-            self.reader.warn(line, format!("the descriptor never matches Envoy's {key}: {} {advice}", quoted(value)));
+            self.reader.error(line, format!("the descriptor never matches Envoy's {key}: {} {advice}", quoted(value)));
         }
 
         let shares_threshold = self.reader.flag(&fields, "share_threshold");
@@ -173,7 +173,8 @@ impl Loader<'_> {
         }
         let has_value_in_metric = self.reader.flag(&fields, "value_to_metric");
         let metric = if has_value_in_metric { Metric::Marked } else { metric };
-        self.levels.push((key.to_owned(), shares_threshold));
+        let is_hashed_by_default = choice.is_none() && is_hashed != Some(false);
+        self.levels.push(Ancestor { key: key.to_owned(), line: node.line, shares_threshold, is_hashed_by_default });
         let rule = self.rule(&fields, &path, metric).map(Arc::new);
         self.config.rules.extend(rule.clone());
 
@@ -195,28 +196,29 @@ impl Loader<'_> {
         }
     }
 
-    /// Returns whether the values of a descriptor are hashed. Warns once for each `key` that suggests a secret.
-    fn is_hashed(&mut self, fields: &Fields<'_>, key: &str, line: usize) -> bool {
-        let choice = self.reader.choice(fields, "hash_value").or(self.settings.hashes(key).then_some(true));
+    /// Returns whether the values of a descriptor are hashed, or `None` if that depends on the entry that it matches.
+    fn is_hashed(&mut self, key: &str, choice: Option<bool>) -> Option<bool> {
         if choice == Some(true) {
             self.hashed_keys.insert(key.to_owned());
         }
-        if choice.is_none()
-            && !matches!(
-                fields.get("share_threshold").map(|it| &it.value),
-                Some(yaml::Value::Scalar(_, Scalar::Boolean(true)))
-            )
-            && (secrets::is_suggested_by(key) || self.hashed_keys.contains(key))
-            && self.plain_secrets.insert(key.to_owned())
-        {
-            let text = format!(
-                "the values of {} may be secrets, which `quorate keys top`, logs and metrics show; set hash_value: true or list \
-                 the key in QUORATE_GATEWAY_HASH_VALUES, which restarts their counters and overrides, or set hash_value: false",
-                quoted(key)
-            );
-            self.reader.warn(line, text);
+        let is_secret = is_secret_name(key) || self.hashed_keys.contains(key);
+        choice.or((is_secret || !key.contains('*')).then_some(is_secret))
+    }
+
+    /// Reports each possible secret in the key of a rule that names a policy, unless its descriptor has chosen. Others set
+    /// plans and credits under that key, and hashing would detach them.
+    fn require_hash_choices(&mut self, key_entry: Option<usize>) {
+        for (at, level) in self.levels.iter().enumerate() {
+            let is_in_key = !level.shares_threshold && key_entry.is_none_or(|entry| entry == at);
+            if is_in_key && level.is_hashed_by_default {
+                let text = format!(
+                    "the values of {} may be secrets, and a rule that names a policy must choose: set hash_value: true, which \
+                     gives them new keys without their counts, plans and credits, or hash_value: false, which shows them",
+                    quoted(&level.key)
+                );
+                self.reader.error(level.line, text);
+            }
         }
-        choice.unwrap_or(false)
     }
 
     /// Returns the rule of a descriptor, if it has a `rate_limit`.
@@ -249,13 +251,18 @@ impl Loader<'_> {
         }
         let floor: Floor = floor.unwrap_or_default();
         if let Some(Limit::Policy(policy, size)) = &limit {
+            let past_use = is_past_use.or(self.settings.past_use);
+            if past_use.is_none() && fields.get("reserve").is_none() {
+                self.reader.error(node.line, UNDECLARED);
+            }
+            self.require_hash_choices(key_entry);
             for (word, usage, is_used) in [
                 ("policy", PolicyUse::Name, true),
                 ("leave", PolicyUse::Leave, floor != Floor::NONE),
                 ("reserve", PolicyUse::Reserve, reserve.is_some()),
                 ("requests_per_unit", PolicyUse::CallerLimit, size.is_some()),
                 ("policy", PolicyUse::Shadow, is_shadow || self.settings.shadow_mode),
-                ("policy", PolicyUse::PastUse, is_past_use.or(self.settings.past_use) == Some(true)),
+                ("policy", PolicyUse::PastUse, past_use == Some(true) && reserve.is_none()),
             ] {
                 if is_used && let Some(field) = fields.get(word) {
                     let place = (self.reader.file.to_string(), field.line);
@@ -269,7 +276,6 @@ impl Loader<'_> {
             floor,
             reserve,
             is_past_use,
-            is_guess_announced: false.into(),
             name,
             replaces,
             is_shadow,
@@ -301,14 +307,19 @@ impl Loader<'_> {
         let line = fields.get("key_from")?.line;
         let name = self.required_text(fields, "key_from", line)?;
         let has_policy = fields.get("policy").and_then(yaml::Node::text).is_some_and(|policy| !policy.is_empty());
-        let mistake = match self.levels.iter().rposition(|(key, _)| key == name) {
+        let mistake = match self.levels.iter().rposition(|level| level.key == name) {
             // Other rules and callers share the counter, so its limit must not depend on the rule.
             _ if !has_policy || fields.get("requests_per_unit").is_some() => {
                 "key_from needs a policy, and takes no requests_per_unit".to_owned()
             }
             None => format!("key_from must be the key of this descriptor or of one above it, not {}", quoted(name)),
-            Some(at) if self.levels[at].1 => "key_from cannot name a descriptor with share_threshold".to_owned(),
-            found => return found,
+            Some(at) if self.levels[at].shares_threshold => {
+                "key_from cannot name a descriptor with share_threshold".to_owned()
+            }
+            found => match self.settings.open_listener {
+                Some(open) => format!("key_from lets any caller use up a customer's own quota, and {open}"),
+                None => return found,
+            },
         };
         self.reader.error(line, mistake);
         None

@@ -8,7 +8,6 @@ mod load;
 mod lookahead;
 mod problem;
 mod scalar;
-mod secrets;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -26,6 +25,9 @@ pub(super) use tree::{Config, Level, Limit, Rule};
 use super::Settings;
 use super::stats::Stats;
 use crate::policy_use::PolicyUse;
+
+/// The mistake of a directory that would switch all limits off.
+pub(super) const NO_FILES: &str = "the directory has no configuration files";
 
 /// The file and line of the first use of each kind of each policy.
 type PolicyPlaces = BTreeMap<(String, PolicyUse), (String, usize)>;
@@ -56,12 +58,13 @@ impl fmt::Display for Summary {
 /// validates the configured [directory](Settings::directory).
 ///
 /// # Errors
-/// Returns every mistake with its file and line. A directory in `paths` must hold at least one file.
+/// Returns every mistake with its file and line. Each directory must hold at least one file.
 pub fn validate(settings: &Settings, paths: &[PathBuf]) -> Result<Summary, ConfigError> {
     let configured = [settings.directory()];
-    let sources = read(if paths.is_empty() { &configured } else { paths }, settings.runtime_ignoredotfiles)?;
+    let paths = if paths.is_empty() { &configured } else { paths };
+    let sources = read(paths, settings.runtime_ignoredotfiles)?;
     if let Some(empty) = paths.iter().find(|path| !sources.iter().any(|source| source.path.starts_with(path))) {
-        return Err(ConfigError::of_path(empty, "the directory has no configuration files"));
+        return Err(ConfigError::of_path(empty, NO_FILES));
     }
     load(&sources, settings, &Stats::default()).map(|(_, summary)| summary)
 }

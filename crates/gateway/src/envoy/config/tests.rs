@@ -91,9 +91,8 @@ domain: ignored"
 }
 
 #[test]
-fn address_that_envoy_never_sends_loads_with_a_warning() {
-    let warnings =
-        |key, value| loaded(&format!("domain: d\ndescriptors:\n- key: {key}\n  value: '{value}'")).1.warnings;
+fn address_that_envoy_never_sends_is_refused() {
+    let file = |key: &str, value: &str| format!("domain: d\ndescriptors:\n- key: {key}\n  value: '{value}'");
     for (key, value, advice) in [
         (
             "remote_address",
@@ -105,11 +104,11 @@ fn address_that_envoy_never_sends_loads_with_a_warning() {
         ("masked_remote_address", "192.0.2.1", "lacks the length of the mask, such as /32"),
         ("masked_remote_address", "192.0.2.65/26", "is sent as 192.0.2.64/26"),
     ] {
-        let found: Vec<_> = warnings(key, value).iter().map(Problem::to_string).collect();
-        assert_eq!(found, [format!("0.yaml:4: the descriptor never matches Envoy's {key}: {value:?} {advice}")]);
+        let expected = format!("0.yaml:4: the descriptor never matches Envoy's {key}: {value:?} {advice}");
+        assert_eq!(mistakes(&[&file(key, value)]), expected);
     }
     for (key, value) in [("remote_address", "10.*"), ("masked_remote_address", "::/64"), ("net", "10.0.0.0/8")] {
-        assert!(warnings(key, value).is_empty(), "{value}");
+        assert!(loaded(&file(key, value)).1.warnings.is_empty(), "{value}");
     }
 }
 
@@ -252,7 +251,7 @@ fn key_from_needs_a_policy_and_a_value_of_its_own_descriptor() {
         ("key_from: k, rate_limit: {policy: p}", "belongs in rate_limit"),
     ] {
         let found = mistakes(&[&format!("domain: d\ndescriptors: [{{key: sibling}}, {{key: k, {fields}}}]")]);
-        assert!(found.starts_with(&format!("0.yaml:2: key_from {expected}")), "{found}");
+        assert!(found.contains(&format!("0.yaml:2: key_from {expected}")), "{found}");
     }
 }
 
@@ -261,4 +260,36 @@ fn past_use_takes_no_reservation() {
     let rule = "{key: k, rate_limit: {past_use: true, policy: p, reserve: {cost: 1}}}";
     let found = mistakes(&[&format!("domain: d\ndescriptors: [{rule}]")]);
     assert!(found.starts_with("0.yaml:2: past_use: true takes no reserve"), "{found}");
+}
+
+#[test]
+fn rule_that_names_a_policy_must_declare_its_costs() {
+    let file = |more: &str| format!("domain: d\ndescriptors: [{{key: k, rate_limit: {{policy: p{more}}}}}]");
+    assert!(mistakes(&[&file("")]).starts_with("0.yaml:2: a rule that names a policy must say what its costs mean"));
+    for more in [", past_use: true", ", past_use: false", ", reserve: {cost: 1}"] {
+        loaded(&file(more));
+    }
+    let mut settings = Settings::default();
+    settings.past_use = Some(false);
+    load_with(&settings, &[&file("")]).unwrap();
+}
+
+#[test]
+fn secret_in_the_key_of_a_named_policy_must_be_hashed_or_not_by_choice() {
+    for (secret, below, must_choose) in [
+        ("key: api_key, value: abc", "", true),
+        ("key: api_key", ", key_from: api_key", true),
+        ("key: 'x-*'", "", true),
+        ("key: api_key", ", key_from: k", false),
+        ("key: api_key, hash_value: true", "", false),
+        ("key: api_key, hash_value: false", "", false),
+        ("key: api_key, value: 'a*', share_threshold: true", "", false),
+    ] {
+        let rule = format!("{{key: k, rate_limit: {{policy: p, past_use: false{below}}}}}");
+        let text = format!("domain: d\ndescriptors:\n- {{{secret}, descriptors: [{rule}]}}");
+        let error = load_with(&Settings::default(), &[&text]).err().map(|error| error.to_string());
+        let is_asked =
+            error.as_ref().map(|error| error.starts_with("0.yaml:3: the values of") && !error.contains("abc"));
+        assert_eq!(is_asked, must_choose.then_some(true), "{secret}{below}: {error:?}");
+    }
 }

@@ -7,7 +7,6 @@ use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use prost_types::Struct;
@@ -19,7 +18,7 @@ use super::PolicyPlaces;
 use super::problem::Place;
 use crate::envoy::proto::Entry;
 use crate::envoy::stats::RuleStats;
-use crate::envoy::window::Window;
+use crate::envoy::window::{Multiple, Window};
 
 /// All loaded domains.
 #[derive(Debug, Default)]
@@ -49,8 +48,9 @@ pub(in crate::envoy) struct Node {
     pub(super) value: String,
     pub(super) shares_threshold: bool,
     pub(super) has_value_in_metric: bool,
-    /// Whether keys and metrics get the hash of an entry's value.
-    pub(super) is_hashed: bool,
+    /// Whether keys and metrics get the hash of an entry's value. `None` leaves that to the entry's name, under a
+    /// wildcard in the key.
+    pub(super) is_hashed: Option<bool>,
     pub(super) rule: Option<Arc<Rule>>,
     pub(super) below: Level,
 }
@@ -66,8 +66,6 @@ pub(in crate::envoy) struct Rule {
     pub(in crate::envoy) reserve: Option<Reserve>,
     /// Whether the costs are reports or prices, if the rule says.
     pub(in crate::envoy) is_past_use: Option<bool>,
-    /// Whether the log has said that the rule should.
-    pub(in crate::envoy) is_guess_announced: AtomicBool,
     pub(in crate::envoy) name: String,
     pub(in crate::envoy) replaces: Vec<String>,
     pub(in crate::envoy) is_shadow: bool,
@@ -101,6 +99,8 @@ pub(super) enum Metric {
 pub(in crate::envoy) enum Limit {
     /// A number of units per fixed window.
     Window(Window, u32),
+    /// A number of units per several such windows, as Envoy can send it.
+    Multiple(Multiple, u32),
     /// A Quorate policy by name, and the caller-supplied limit if the rule has one.
     Policy(Arc<str>, Option<u32>),
 }
@@ -109,14 +109,23 @@ impl Limit {
     pub(in crate::envoy) fn policy(&self) -> &str {
         match self {
             Limit::Window(window, _) => window.policy(),
+            Limit::Multiple(..) => Multiple::POLICY,
             Limit::Policy(name, _) => name,
         }
     }
 
     pub(in crate::envoy) fn size(&self) -> Option<u32> {
         match self {
-            Limit::Window(_, size) => Some(*size),
+            Limit::Window(_, size) | Limit::Multiple(_, size) => Some(*size),
             Limit::Policy(_, size) => *size,
+        }
+    }
+
+    /// Returns the caller-supplied window.
+    pub(in crate::envoy) fn length(&self) -> Option<Duration> {
+        match self {
+            Limit::Multiple(multiple, _) => Some(multiple.length()),
+            Limit::Window(..) | Limit::Policy(..) => None,
         }
     }
 }
@@ -124,6 +133,10 @@ impl Limit {
 impl Config {
     pub(in crate::envoy) fn domain(&self, name: &str) -> Option<&Level> {
         self.domains.get(name)
+    }
+
+    pub(in crate::envoy) fn domain_names(&self) -> impl Iterator<Item = &str> {
+        self.domains.keys().map(String::as_str)
     }
 
     pub(in crate::envoy) fn hashes(&self, domain: &str, key: &str) -> bool {
@@ -148,6 +161,7 @@ impl Config {
                 Some(Limit::Window(window, size)) => {
                     format!("unit={} requests_per_unit={size}", window.unit().as_str_name())
                 }
+                Some(Limit::Multiple(..)) => unreachable!("only a descriptor's own limit has a multiplier"),
                 Some(Limit::Policy(name, None)) => format!("policy={name}"),
                 Some(Limit::Policy(name, Some(size))) => format!("policy={name} requests_per_unit={size}"),
             };
@@ -195,7 +209,7 @@ impl Level {
         let rule = nodes.last().filter(|_| nodes.len() == entries.len()).and_then(|node| node.rule.as_ref());
         let mut shown = Cow::Borrowed(entries);
         for (at, Entry { key, value }) in entries.iter().enumerate() {
-            if nodes.get(at).map_or_else(|| is_secret(key), |node| node.is_hashed) && !value.is_empty() {
+            if nodes.get(at).and_then(|node| node.is_hashed).unwrap_or_else(|| is_secret(key)) && !value.is_empty() {
                 shown.to_mut()[at].value = hashed(value);
             }
         }
@@ -250,7 +264,7 @@ impl Match<'_> {
     pub(in crate::envoy) fn metric_entries(&self) -> Option<impl Iterator<Item = (&str, &str)>> {
         let metric = self.rule?.metric;
         let pairs = self.counted_entries().zip(&self.nodes).map(move |((key, value), node)| {
-            let is_secret = node.is_hashed && is_exact(&node.value);
+            let is_secret = node.is_hashed == Some(true) && is_exact(&node.value);
             (
                 key,
                 if metric == Metric::Detailed || node.has_value_in_metric || is_secret { value } else { &*node.value },

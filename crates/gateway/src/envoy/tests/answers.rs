@@ -33,10 +33,37 @@ impl Service {
 
 #[tokio::test]
 async fn own_limit_follows_its_unit_multiplier() {
-    let (service, mut asked) = (Service::new("").await, request("any=a,@3"));
-    asked.descriptors[0].limit.as_mut().unwrap().unit_multiplier = Some(7);
-    let limit = service.call(asked).await.unwrap().statuses.remove(0).current_limit.unwrap();
-    assert_eq!((limit.requests_per_unit, limit.unit()), (3, Unit::Week));
+    let service = Service::new("").await;
+    let ask = async |unit: Unit, count, size: u32| {
+        let mut asked = request(&format!("any=a,@{size}"));
+        let limit = asked.descriptors[0].limit.as_mut().unwrap();
+        (limit.unit, limit.unit_multiplier) = (unit as i32, Some(count));
+        let status = service.call(asked).await.unwrap().statuses.remove(0);
+        let (code, limit) = (status.code().as_str_name(), status.current_limit.unwrap());
+        let (size, unit, reset) = (limit.requests_per_unit, limit.unit(), status.duration_until_reset.unwrap().seconds);
+        format!("{code} {size} per {:?} {unit:?}, {reset}s", limit.unit_multiplier)
+    };
+    assert!(ask(Unit::Day, 7, 3).await.starts_with("OK 3 per None Week"));
+    assert!(ask(Unit::Year, 2, 6).await.starts_with("OK 3 per None Year"));
+    for _ in 0..2 {
+        for _ in 0..5 {
+            assert_eq!(ask(Unit::Minute, 10, 5).await, "OK 5 per Some(10) Minute, 600s");
+        }
+        service.cluster.advance(Duration::from_secs(599));
+        assert_eq!(ask(Unit::Minute, 10, 5).await, "OVER_LIMIT 5 per Some(10) Minute, 1s");
+        assert!(ask(Unit::Minute, 20, 5).await.starts_with("OK"), "another window has its own counter");
+        service.cluster.advance(Duration::from_secs(1));
+    }
+}
+
+#[tokio::test]
+async fn status_says_what_shadow_mode_has_admitted() {
+    let service =
+        Service::new("  - {key: soft, shadow_mode: true, rate_limit: {unit: day, requests_per_unit: 1}}").await;
+    for expected in [[(Code::Ok, false), (Code::Ok, false)], [(Code::Ok, true), (Code::OverLimit, false)]] {
+        let statuses = service.response("soft=a one=a").await.statuses;
+        assert_eq!(Vec::from_iter(statuses.iter().map(|status| (status.code(), status.shadow_over_limit))), expected);
+    }
 }
 
 #[tokio::test]

@@ -28,7 +28,7 @@ async fn denied_request_charges_nothing() {
         .expect(&[
             ("one=a", "OK 0"),
             ("ten=a one=a", "OVER_LIMIT 10 over"),
-            ("x11 ten=a", "OVER_LIMIT over"),
+            ("x3 bucket=a", "OVER_LIMIT over"),
             ("ten=a soft=a pool=b bucket=a one=a", "OVER_LIMIT 10 2 2 2 over"),
             ("ten=a one=b,+2", "OVER_LIMIT 10 over"),
             ("ten=a soft=a pool=b bucket=a", "OK 9 1 1 1"),
@@ -182,12 +182,12 @@ async fn named_policy_decides_by_its_own_algorithm_and_mode() {
     let service = Service::new("").await;
     service
         .expect(&[
-            ("x3 bucket=a ten=a", "OVER_LIMIT over -"),
+            ("bucket=a,+3 ten=a", "OVER_LIMIT over -"),
             ("x2 bucket=a", "OK 0"),
             ("bucket=a", "OVER_LIMIT over"),
             ("bucket=a,+0", "OVER_LIMIT over"),
             ("bucket=b,+3", "OVER_LIMIT over"),
-            ("bucket=b", "OVER_LIMIT over"),
+            ("bucket=b", "OK 1"),
         ])
         .await;
     service.cluster.advance(Duration::from_secs(60));
@@ -200,7 +200,8 @@ async fn named_policy_decides_by_its_own_algorithm_and_mode() {
 
 #[tokio::test]
 async fn failed_call_charges_nothing_and_a_denial_outweighs_a_failure() {
-    let service = Service::new("  - {key: lost, shadow_mode: true, rate_limit: {policy: absent}}").await;
+    let service =
+        Service::new("  - {key: lost, shadow_mode: true, rate_limit: {policy: absent, past_use: false}}").await;
     let status = service.call(request("ten=a lost=a")).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::Unknown);
     assert!(status.message().contains("\"absent\" does not exist"), "{status}");
@@ -230,7 +231,8 @@ async fn outage_follows_on_unavailable() {
 
 #[tokio::test(start_paused = true)]
 async fn denied_request_in_steps_does_not_drain_a_bucket() {
-    let service = Service::new("  - {key: soft, shadow_mode: true, rate_limit: {policy: bucket}}\n").await;
+    let service =
+        Service::new("  - {key: soft, shadow_mode: true, rate_limit: {policy: bucket, past_use: false}}\n").await;
     // The rollback of a charge from the instant of a policy change is a refund.
     service.cluster.advance(Duration::from_secs(1));
     service.expect(&[("soft=a one=a", "OK 1 0")]).await;

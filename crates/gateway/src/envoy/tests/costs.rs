@@ -6,11 +6,11 @@ use super::*;
 
 const POLICIES: &str = r#"policy = [
   { name = "window", algorithm = "fixed_window", limit = 10, window = "1m" },
-  { name = "capped", algorithm = "fixed_window", limit = 10, window = "1m", max_cost = 5 },
   { name = "supplied", algorithm = "fixed_window", limit = 99, window = "1m", caller_limit = true },
   { name = "local", algorithm = "fixed_window", limit = 10, window = "1m", on_unavailable = "local", share = 1 },
   { name = "watched", algorithm = "fixed_window", limit = 10, window = "1m", mode = "shadow", record_usage = true },
-  { name = "refills", algorithm = "token_bucket", capacity = 10, refill = "1/s" },
+  { name = "blocks", algorithm = "fixed_window", limit = 10, window = "1m", block_for = "1h" },
+  { name = "paced", algorithm = "leaky_bucket", queue = 5, rate = "1/m" },
   { name = "wallet", algorithm = "fixed_window", limit = 10, calendar = "month", record_usage = true, credits = true },
 ]"#;
 const UNIT: &str = "unit: minute, requests_per_unit: 10";
@@ -36,9 +36,7 @@ async fn counts_despite_a_denial(rate_limit: &str, past_use: Option<bool>, call:
 async fn each_cost_is_a_report_or_a_price_as_the_manual_says() {
     // The descriptor's own cost, the request's, and the default.
     for (rate_limit, declared, are_reports) in [
-        (UNIT, None, [true, false, false]),
-        ("policy: window", None, [true, false, false]),
-        ("policy: wallet", None, [false, false, false]),
+        (UNIT, None, [true, true, false]),
         (UNIT, Some(true), [true, true, true]),
         ("policy: window", Some(true), [true, true, false]),
         ("policy: wallet", Some(true), [true, true, false]),
@@ -70,7 +68,6 @@ async fn reports_are_recorded_in_full_and_refusals_add_no_debt() {
         service.expect(&[("k=a,+0", "OVER_LIMIT over"), ("k=a", "OVER_LIMIT over")]).await;
     }
     assert_eq!(service.cluster.recorded_usage("wallet", "a").unwrap()[0].used, 14);
-    assert_eq!(service.rls.0.dropped.len(), 0, "another gateway would answer the same");
 }
 
 #[tokio::test]
@@ -84,64 +81,77 @@ async fn free_route_stays_free_under_prices_while_the_key_has_units() {
 }
 
 #[tokio::test]
-async fn dropped_cost_denies_only_costs_of_zero_until_an_own_cost_fits() {
-    for rate_limit in WINDOWS {
-        let service = service(rate_limit, None).await;
-        service
-            .expect(&[
-                ("x7 k=a", "OK 3"),
-                ("x7 k=a", "OVER_LIMIT over"),
-                ("k=a,+0", "OVER_LIMIT over"),
-                ("k=b,+0", "OK 10"),
-                // Envoy reports the refused request at the default cost.
-                ("k=a", "OK 2"),
-                ("k=a,+0", "OVER_LIMIT over"),
-                ("k=a,+1", "OK 1"),
-                ("k=a,+0", "OK 1"),
-            ])
-            .await;
-    }
-}
-
-#[tokio::test]
-async fn dropped_cost_is_forgotten_if_the_key_gets_more_units() {
-    for rate_limit in WINDOWS {
-        let service = service(rate_limit, None).await;
-        let calls = [("x7 k=a", "OK 3"), ("x7 k=a", "OVER_LIMIT over"), ("x2 k=a", "OK 1")];
-        service.expect(&calls).await;
-        service.expect(&[("k=a,+0", "OVER_LIMIT over"), ("k=a,-1", "OK 2"), ("k=a,+0", "OK 2")]).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn dropped_cost_is_forgotten_when_the_window_ends() {
-    // The costs are above the limit or the maximum, so the key has no usage that would tell the end.
-    for (rate_limit, report) in [(UNIT, "x11 k=a"), ("policy: window", "x11 k=a"), ("policy: capped", "x6 k=a")] {
-        let service = service(rate_limit, None).await;
-        service.expect(&[(report, "OVER_LIMIT over")]).await;
-        for (seconds, answer) in [(59, "OVER_LIMIT over"), (1, "OK 10")] {
-            service.cluster.advance(Duration::from_secs(seconds));
-            tokio::time::advance(Duration::from_secs(seconds)).await;
-            assert_eq!(service.ask("k=a,+0").await, answer, "{rate_limit}");
+async fn unchanged_rule_limits_if_one_gateway_is_asked_and_another_gets_the_reports() {
+    // As in envoyproxy/ratelimit, a caller is admitted until its count is past the limit.
+    for (report, admitted) in
+        [("k=a,+3", 4), ("x3 k=a", 4), ("x5 k=a", 3), ("x11 k=a", 1), ("k=a", 11), ("k=a k=b,+0", 11)]
+    {
+        let asked = service(UNIT, None).await;
+        let (told, mut count) = (asked.twin().await, 0);
+        for _ in 0..20 {
+            if asked.ask("k=a,+0").await.starts_with("OK") {
+                count += 1;
+                told.ask(report).await;
+            }
         }
+        assert_eq!(count, admitted, "{report}");
     }
 }
 
 #[tokio::test]
-async fn bucket_denies_costs_of_zero_until_the_dropped_cost_would_fit() {
-    let service = service("policy: refills", None).await;
-    service.expect(&[("x7 k=a", "OK 3"), ("x7 k=a", "OVER_LIMIT over")]).await;
-    for (seconds, answer) in [(3, "OVER_LIMIT over"), (1, "OK 7")] {
-        service.cluster.advance(Duration::from_secs(seconds));
-        assert_eq!(service.ask("k=a,+0").await, answer);
+async fn flood_at_the_default_cost_is_counted_once_and_then_denied_from_the_cache() {
+    let service = service(UNIT, None).await;
+    for _ in 0..100 {
+        service.ask("k=a").await;
+    }
+    assert_eq!(service.cluster.asked("envoy/minute", "d|k=a"), 12);
+    service.expect(&[("k=a,-2", "OK 1")]).await;
+}
+
+#[tokio::test]
+async fn shadow_rule_counts_but_starts_no_block() {
+    let rules = "  - {key: k, rate_limit: {policy: blocks, key_from: k, past_use: false}}
+  - {key: price, shadow_mode: true, rate_limit: {policy: blocks, key_from: price, past_use: false}}
+  - {key: used, shadow_mode: true, rate_limit: {policy: blocks, key_from: used, past_use: true}}
+  - {key: held, shadow_mode: true, rate_limit: {policy: blocks, key_from: held, reserve: {cost: 4}}}";
+    for is_global in [false, true] {
+        let service = Service::with(rules, |settings| settings.shadow_mode = is_global).await;
+        service.apply(POLICIES).await;
+        service.expect(&[("price=a,+7", "OK 3"), ("price=a,+7", "OK 0"), ("held=a", "OK 0"), ("k=a,+0", "OK 3")]).await;
+        futures::future::join_all((0..20).map(|_| service.ask("price=a"))).await;
+        service.expect(&[("used=a,+7", "OK 0")]).await;
+        if is_global {
+            service.expect(&[("k=a", "OK over")]).await;
+        }
+        service.cluster.advance(Duration::from_secs(60));
+        service.expect(&[("k=a", "OK 9")]).await;
+    }
+}
+
+#[tokio::test]
+async fn rule_that_its_policy_cannot_serve_still_limits_and_is_reported() {
+    for (rate_limit, call, admitted) in [
+        ("policy: paced, past_use: true", "x1 k=a", 1),
+        ("policy: paced, past_use: false, leave: 2", "k=a", 1),
+        ("policy: paced, reserve: {cost: 1}", "k=a", 1),
+        ("policy: window, past_use: false, requests_per_unit: 3", "k=a", 10),
+    ] {
+        let (service, mut count) = (service(rate_limit, None).await, 0);
+        for _ in 0..20 {
+            count += u32::from(service.ask(call).await.starts_with("OK"));
+        }
+        let conflicts = service.rls.survey().unwrap().conflicts;
+        assert_eq!((count, conflicts.len()), (admitted, 1), "{rate_limit}: {conflicts:?}");
     }
 }
 
 #[tokio::test]
 async fn failures_at_the_default_cost_stop_a_caller() {
-    for (rate_limit, admitted) in
-        [(UNIT, 11), ("policy: window", 10), ("policy: supplied, requests_per_unit: 10, past_use: true", 10)]
-    {
+    for (rate_limit, admitted) in [
+        (UNIT, 11),
+        ("policy: window, past_use: true", 10),
+        ("policy: supplied, requests_per_unit: 10, past_use: true", 10),
+    ] {
         let (service, mut count) = (service(rate_limit, None).await, 0);
         for _ in 0..20 {
             count += u32::from(service.ask("k=a,+0").await.starts_with("OK"));
@@ -151,27 +161,16 @@ async fn failures_at_the_default_cost_stop_a_caller() {
     }
 }
 
-#[tokio::test]
-async fn remembered_keys_are_bounded() {
-    let service = service(UNIT, None).await;
-    let client = service.cluster.connect().await.unwrap();
-    let mut hit = service.rls.charge(&request("x11 k=a")).await.unwrap().hits.remove(0);
-    for key in 1..=caps::DROPPED_COSTS {
-        assert_eq!(service.rls.0.dropped.len(), key);
-        hit.key = key.to_string();
-        service.rls.0.dropped.review(&client, &mut hit);
-    }
-    assert_eq!(service.rls.0.dropped.len(), caps::DROPPED_COSTS / 2 + 1);
-}
-
 #[tokio::test(start_paused = true)]
-async fn reports_stop_a_caller_under_a_local_share_until_the_outage_ends() {
-    let service = service("policy: local, past_use: true", None).await;
-    service.cluster.set_unavailable(true);
-    service.expect(&[("x7 k=a", "OK 3"), ("x7 k=a", "OVER_LIMIT over"), ("k=a,+0", "OVER_LIMIT over")]).await;
-    service.cluster.set_unavailable(false);
-    tokio::time::sleep(Duration::from_secs(10)).await;
-    service.expect(&[("k=a,+0", "OK 10")]).await;
+async fn reports_stop_a_caller_under_a_local_share() {
+    for rate_limit in ["policy: local, past_use: true", UNIT] {
+        let service = service(rate_limit, None).await;
+        let local = "window = \"1m\"\non_unavailable = \"local\"\nshare = 1";
+        service.apply(&crate::envoy::POLICIES.replace("window = \"1m\"", local)).await;
+        service.cluster.set_unavailable(true);
+        service.expect(&[("x7 k=a", "OK 3"), ("k=a,+0", "OK 3"), ("x7 k=a", "OVER_LIMIT over")]).await;
+        service.expect(&[("k=a,+0", "OVER_LIMIT over")]).await;
+    }
 }
 
 #[tokio::test]
@@ -183,13 +182,13 @@ async fn policy_in_shadow_mode_records_each_report_once() {
 
 #[tokio::test]
 async fn shadow_rule_changes_nothing_for_an_enforced_rule_on_its_key() {
-    let rules = "  - {key: k, rate_limit: {policy: window, key_from: k}}
+    let rules = "  - {key: k, rate_limit: {policy: window, key_from: k, past_use: false}}
   - {key: s, shadow_mode: true, rate_limit: {policy: window, key_from: s, leave: 50%, past_use: true}}";
     for both in ["x7 s=a k=a", "x7 k=a s=a"] {
         let service = Service::new(rules).await;
         service.apply(POLICIES).await;
         service.expect(&[(both, "OK 3 3")]).await;
         assert!(service.ask(both).await.starts_with("OVER_LIMIT"));
-        service.expect(&[("k=a,+0", "OVER_LIMIT over"), ("k=a", "OK 2")]).await;
+        service.expect(&[("k=a,+0", "OK 3"), ("k=a", "OK 2")]).await;
     }
 }

@@ -9,10 +9,9 @@ policy = [{ name = "wallet", algorithm = "fixed_window", limit = 0, calendar = "
 "#;
 
 const PAID: &str = "
-  - {key: price, rate_limit: {policy: wallet, key_from: price}}
+  - {key: price, rate_limit: {policy: wallet, key_from: price, past_use: false}}
   - {key: used, rate_limit: {policy: wallet, key_from: used, past_use: true}}
-  - {key: marked, rate_limit: {policy: wallet, key_from: marked, past_use: false}}
-  - {key: trial, shadow_mode: true, rate_limit: {policy: wallet, key_from: trial}}
+  - {key: trial, shadow_mode: true, rate_limit: {policy: wallet, key_from: trial, past_use: false}}
 ";
 
 #[tokio::test]
@@ -48,15 +47,11 @@ async fn assert_answers(steps: &[(&str, &str, i64)]) {
 }
 
 #[tokio::test]
-async fn key_whose_reported_use_did_not_fit_is_denied_until_it_has_more() {
+async fn denied_price_leaves_the_balance_and_free_routes_alone() {
     assert_answers(&[
-        ("price=a,+0", "OK 10", 10),
-        ("marked=a,+11", "OVER_LIMIT over", 10),
-        ("price=a,+0", "OK 10", 10),
         ("price=a,+7", "OK 3", 3),
         ("price=a,+7", "OVER_LIMIT over", 3),
-        ("price=a,+0", "OVER_LIMIT over", 3),
-        ("marked=a,+0", "OK 3", 3),
+        ("price=a,+0", "OK 3", 3),
         ("top up", "", 8),
         ("price=a,+0", "OK 8", 8),
     ])
@@ -90,7 +85,7 @@ async fn shadow_rule_counts_within_the_allowance() {
     let used = service.cluster.recorded_usage("wallet", "a").unwrap()[0].used;
     assert_eq!((used, service.cluster.credits("wallet", "a").unwrap().balance), (20, 10));
     let warnings = service.rls.survey().unwrap().warnings;
-    assert!(warnings.len() == 1 && warnings[0].contains("d.yaml:11: policy \"wallet\" has credits"), "{warnings:?}");
+    assert!(warnings.len() == 1 && warnings[0].contains("d.yaml:10: policy \"wallet\" has credits"), "{warnings:?}");
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ mod costs;
 mod credits;
 mod lifecycle;
 mod plans;
+mod reports;
 mod secrets;
 
 use std::fs;
@@ -31,7 +32,7 @@ descriptors:
   - {key: one, rate_limit: {unit: hour, requests_per_unit: 1}}
   - {key: ten, rate_limit: {unit: day, requests_per_unit: 10}}
   - {key: free, rate_limit: {unlimited: true}}
-  - {key: bucket, rate_limit: {policy: bucket}}
+  - {key: bucket, rate_limit: {policy: bucket, past_use: false}}
 ";
 
 struct Service {
@@ -49,7 +50,14 @@ impl Service {
         let cluster = FakeCluster::from_toml(&format!("{POLICIES}{BUCKET}")).unwrap();
         let (root, mut settings) = directory(&format!("{RULES}{rules}"));
         configure(&mut settings);
-        Service { rls: Rls::new(settings, cluster.connect().await.unwrap()).unwrap(), cluster, root }
+        let client = cluster.connect().await.unwrap();
+        Service { rls: Rls::new(settings, client.clone()).unwrap().with_limits(client.limits()), cluster, root }
+    }
+
+    /// Returns another gateway with the same rules and cluster.
+    async fn twin(&self) -> Service {
+        let rls = Rls::new(self.rls.0.settings.clone(), self.cluster.connect().await.unwrap()).unwrap();
+        Service { rls, cluster: self.cluster.clone(), root: tempfile::tempdir().unwrap() }
     }
 
     /// Applies `policies`, and waits until the service knows them.

@@ -12,10 +12,10 @@ plan = [{ name = "pro", limits.monthly = { limit = 1000 } }]
 
 const PLAIN: &str = "
   - key: customer
-    rate_limit: {policy: monthly, key_from: customer}
-    descriptors: [{key: path, rate_limit: {policy: monthly, key_from: customer}}]
-  - {key: watched, shadow_mode: true, rate_limit: {policy: monthly, key_from: watched}}
-  - {key: whole, rate_limit: {policy: monthly}}
+    rate_limit: {policy: monthly, key_from: customer, past_use: false}
+    descriptors: [{key: path, rate_limit: {policy: monthly, key_from: customer, past_use: false}}]
+  - {key: watched, shadow_mode: true, rate_limit: {policy: monthly, key_from: watched, past_use: false}}
+  - {key: whole, rate_limit: {policy: monthly, past_use: false}}
 ";
 
 async fn start() -> Service {

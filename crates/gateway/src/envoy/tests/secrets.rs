@@ -12,7 +12,7 @@ async fn keys_and_metrics_have_only_the_hash() {
         "  - {{key: any, hash_value: true, detailed_metric: true, {DAY}}}
   - {{key: exact, value: abc, hash_value: true, descriptors: [{{key: path, value_to_metric: true, {DAY}}}]}}
   - {{key: star, value: 'a*', hash_value: true, {DAY}}}
-  - {{key: plain, hash_value: true, rate_limit: {{policy: bucket, key_from: plain}}}}
+  - {{key: plain, hash_value: true, rate_limit: {{policy: bucket, key_from: plain, past_use: false}}}}
   - {{key: listed, {DAY}}}"
     );
     let service = Service::with(&rules, |settings| settings.hash_values = vec!["listed".into()]).await;
@@ -33,18 +33,25 @@ async fn keys_and_metrics_have_only_the_hash() {
 }
 
 #[tokio::test]
-async fn rule_that_does_not_hash_keeps_its_keys_and_gets_one_warning() {
+async fn recognized_secrets_are_hashed_unless_the_rule_says_otherwise() {
     let rules = format!(
-        "  - {{key: X-Api-Key, {DAY}}}
-  - {{key: X-Api-Key, value: abc, {DAY}}}
+        "  - {{key: X-Api-Key, detailed_metric: true, {DAY}}}
+  - {{key: jwt, value: abc, {DAY}}}
+  - {{key: cookie, value: 'a*', share_threshold: true, {DAY}}}
+  - {{key: 'y-*', detailed_metric: true, {DAY}}}
   - {{key: tokens, {DAY}}}
   - {{key: has_api_key, {DAY}}}
   - {{key: token, hash_value: false, {DAY}}}"
     );
     let service = Service::new(&rules).await;
-    service.expect(&[("X-Api-Key=b", "OK 4")]).await;
-    assert_eq!(service.cluster.granted("envoy/day", "d|X-Api-Key=b"), 1);
-    let warnings = validate(&service.rls.0.settings, &[]).unwrap().warnings;
-    let expected = "d.yaml:7: the values of \"X-Api-Key\" may be secrets";
-    assert!(warnings.len() == 1 && warnings[0].to_string().contains(expected), "{warnings:?}");
+    let calls =
+        "X-Api-Key=abc jwt=abc cookie=abc,@5 y-token=abc y-team=b password=abc,@5 tokens=b has_api_key=b token=b";
+    service.expect(&[(calls, &format!("OK{}", " 4".repeat(9)))]).await;
+    for key in calls.split(' ').map(|descriptor| descriptor.trim_end_matches(",@5").replace("abc", HASH)) {
+        assert_eq!(service.cluster.granted("envoy/day", &format!("d|{key}")), 1, "{key}");
+    }
+    let mut shown = service.rls.0.config.load().as_ref().unwrap().dump();
+    service.rls.write_metrics(&mut shown);
+    service.rls.0.stats.write_plain(&mut shown).unwrap();
+    assert!(!shown.contains("abc"), "{shown}");
 }

@@ -1,0 +1,89 @@
+//! Reports and settlements in an outage.
+
+use std::time::Duration;
+
+use prost_types::value::Kind;
+use tokio::time::sleep;
+
+use super::*;
+
+const RULES: &str = "  - {key: used, rate_limit: {policy: monthly, key_from: used, past_use: true}}
+  - {key: held, rate_limit: {policy: monthly, key_from: held, reserve: {cost: 8}}}";
+const OUTAGE: Duration = Duration::from_secs(30);
+
+async fn start(more: &str) -> Service {
+    let service = Service::new(RULES).await;
+    let policy = "[[policy]]\nname = 'monthly'\nalgorithm = 'fixed_window'\nlimit = 10\ncalendar = 'month'";
+    service.apply(&format!("{policy}\nrecord_usage = true\n{more}")).await;
+    service
+}
+
+/// Returns the recorded usage of the key `a`, once the queue is empty.
+async fn total(service: &Service) -> u64 {
+    service.rls.finish(caps::REPORT_TIMEOUT).await;
+    assert_eq!(service.rls.queued_reports(), 0);
+    service.cluster.recorded_usage("monthly", "a").unwrap().iter().map(|window| window.used).sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn reports_outlast_an_outage_under_every_fallback() {
+    for more in
+        ["", "on_unavailable = 'fail_open'", "on_unavailable = 'local'\nshare = 1", "mode = 'shadow'", "max_cost = 5"]
+    {
+        let service = start(more).await;
+        service.cluster.set_unavailable(true);
+        let reports = ["used=a,+7", "x7 used=a ten=a", "used=a,+100 used=a,+1000"];
+        futures::future::join_all(reports.map(|report| service.call(request(report)))).await;
+        sleep(OUTAGE).await;
+        assert_eq!(service.rls.queued_reports(), 4, "{more}");
+        service.cluster.set_unavailable(false);
+        assert_eq!(total(&service).await, 1114, "{more}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn report_whose_answer_is_lost_is_recorded_once() {
+    for (report, expected) in [("used=a,+7", 7), ("used=a,+70", 70), ("used=a", 1)] {
+        for lost_answers in 1..=3 {
+            let service = start("").await;
+            (0..lost_answers).for_each(|_| service.cluster.lose_next_answer());
+            drop(service.call(request(report)).await);
+            assert_eq!(total(&service).await, expected, "{report} with {lost_answers} lost answers");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_reports_at_the_default_cost_add_no_debt() {
+    let service = start("").await;
+    service.cluster.set_leaderless(true);
+    futures::future::join_all((0..15).map(|_| service.call(request("used=a")))).await;
+    service.cluster.set_leaderless(false);
+    assert_eq!(total(&service).await, 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn settlement_outlasts_an_outage() {
+    let service = start("").await;
+    let metadata = service.response("held=a").await.dynamic_metadata.unwrap();
+    let Some(Kind::StringValue(token)) = &metadata.fields["reservation"].kind else { panic!("{metadata:?}") };
+    service.cluster.set_unavailable(true);
+    service.response(&format!("quorate_reservation={token},+3")).await;
+    sleep(OUTAGE).await;
+    service.cluster.set_unavailable(false);
+    assert_eq!(total(&service).await, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn queue_is_bounded_in_length_and_time() {
+    let service = start("").await;
+    let hit = service.rls.charge(&request("used=a,+2")).await.unwrap().hits.remove(0);
+    service.cluster.set_unavailable(true);
+    service.rls.0.reports.defer(&hit);
+    sleep(caps::REPORT_REQUEST_TTL).await;
+    service.cluster.set_unavailable(false);
+    assert_eq!(total(&service).await, 2);
+
+    (0..=caps::QUEUED_REPORTS).for_each(|_| service.rls.0.reports.defer(&hit));
+    assert_eq!(service.rls.queued_reports(), caps::QUEUED_REPORTS);
+}
