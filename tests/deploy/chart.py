@@ -7,12 +7,15 @@ It needs root, Docker, micromamba, and Debian's busybox-static, containerd, ipro
 import argparse
 import json
 import os
+from functools import partial
 from pathlib import Path
 
 from caller import Caller, caller
 from common import attempt, built_image, expect, passed, run, run_test, wait_for
 from kubernetes import HERE, INSIDE, Namespace, define_custom_resources, kubernetes, load_image
-from manual import follow_manual, wait_until_healthy
+from load import wait_until_healthy
+from manual import follow_manual
+from pipeline import Pipeline, run_pipeline
 from scheduling import check_scheduling
 
 CHART = "deploy/helm/quorate"
@@ -184,11 +187,17 @@ def run_without_tls() -> None:
     namespace.delete()
 
 
+def run_in_a_pipeline() -> None:
+    namespace = Namespace("pipeline")
+    run_pipeline(Pipeline(namespace, partial(caller, namespace), CHART, "image.tag=test"))
+    namespace.delete()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("programs", type=Path, nargs="?", help="the directory of the programs; without it, no pod runs")
     parser.add_argument("--crds", type=Path, help="a directory of cert-manager's and the Prometheus Operator's CRDs")
-    parser.add_argument("--only", choices=("values", "manual"), help="run the pods with other values, or the manual")
+    parser.add_argument("--only", choices=("values", "pipeline", "manual"), help="run only this part's pods")
     arguments = parser.parse_args()
     with kubernetes() as directory:
         define_custom_resources(arguments.crds)
@@ -198,12 +207,14 @@ def main() -> None:
         if not arguments.programs:
             return
         with built_image(arguments.programs, IMAGE):
-            if arguments.only != "manual":
-                load_image(IMAGE, "docker.io/library/quorate:test")
+            load_image(IMAGE, "docker.io/library/quorate:test")
+            if arguments.only in (None, "values"):
                 run_with_everything(directory)
                 run_with_own_secrets(directory, arguments.programs)
                 run_without_tls()
-            if arguments.only != "values":
+            if arguments.only in (None, "pipeline"):
+                run_in_a_pipeline()
+            if arguments.only in (None, "manual"):
                 follow_manual(directory, IMAGE)
 
 

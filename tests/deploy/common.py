@@ -1,6 +1,8 @@
 """Runs commands, waits for conditions, sends HTTP requests and builds the image, for both deployment tests."""
 
+import errno
 import http.client
+import itertools
 import json
 import os
 import signal
@@ -19,6 +21,7 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 # Generous, because the tests also run unoptimized programs on busy machines.
 WAIT_SECONDS = 180
 COMMAND_SECONDS = 900
+PORTS = itertools.count(int(os.environ["TEST_FIRST_PORT"])) if "TEST_FIRST_PORT" in os.environ else itertools.repeat(0)
 
 Json = dict[str, Any]
 
@@ -67,9 +70,16 @@ def wait_for(what: str, condition: Callable[[], object]) -> None:
 
 
 def free_port() -> int:
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return int(listener.getsockname()[1])
+    """Returns a port that the system chooses, or the next free one from TEST_FIRST_PORT on."""
+    while True:
+        with socket.socket() as listener:
+            try:
+                listener.bind(("127.0.0.1", next(PORTS)))
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
+            else:
+                return int(listener.getsockname()[1])
 
 
 @dataclass(frozen=True)

@@ -1,12 +1,14 @@
 #!/usr/bin/env python3
 """Starts deploy/compose.yaml from built programs, and injects faults while callers try to exceed their limits.
 
-It needs Docker and Compose, and pulls no image.
+It needs Docker and Compose 2 or later, and pulls no image.
 """
 
 import argparse
 import os
+import re
 import shlex
+import shutil
 import sys
 import threading
 import time
@@ -236,13 +238,23 @@ def test(project: Project) -> None:
     passed(f"no key over its limit: {len(load.denied)} keys reached it, in {load.statuses.total()} checks")
 
 
+def find_compose(given: list[str] | None) -> list[str]:
+    """Returns the command of a Compose that is new enough."""
+    needed = "this test needs Compose 2 or later, such as the plugin `docker compose`; --compose names its command"
+    has_plugin = shutil.which("docker") and attempt("docker", "compose", "version").returncode == 0
+    command = given or (["docker", "compose"] if has_plugin else ["docker-compose"])
+    expect(shutil.which(command[0]), f"{command[0]} is not installed; {needed}")
+    version = run(*command, "version", "--short")
+    expect(not re.match(r"v?[01]\.", version), f"`{shlex.join(command)}` is Compose {version}, but {needed}")
+    return command
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("programs", type=Path, help="the directory of quorated, quorate and quorate-gateway")
     parser.add_argument("--compose", type=shlex.split, help="the Compose command (default: the one that is installed)")
     arguments = parser.parse_args()
-    has_plugin = attempt("docker", "compose", "version").returncode == 0
-    project = Project(arguments.compose or (["docker", "compose"] if has_plugin else ["docker-compose"]))
+    project = Project(find_compose(arguments.compose))
 
     with built_image(arguments.programs, project.name):
         passed(f"image of {inspect(project.name)['Size'] / 1e6:.1f} MB")

@@ -1,7 +1,7 @@
 """A real API server with etcd and the Job controller, on loopback. It needs neither root nor Docker.
 
-It has no kubelet and no StatefulSet controller. A test creates the nodes' pods and sets their state, so it can hold a
-rolling update at any point.
+It has no kubelet, and by default no StatefulSet controller. A test then creates the nodes' pods and sets their state, so
+it can hold a rolling update at any point. No hook could run there, so `Release` skips them.
 """
 
 import base64
@@ -20,6 +20,8 @@ from kubernetes import TOOLS, install_tools, permissive_definitions
 CHART = REPOSITORY / "deploy/helm/quorate"
 HELM = os.environ.get("HELM", str(TOOLS / "bin/helm"))
 KUBECTL = TOOLS / "bin/kubectl"
+# Release 0.7.0.
+RELEASED = "5c7b01c5"
 
 # The states of a node's container, as a kubelet reports them.
 RUNNING: Json = {"state": {"running": {}}}
@@ -41,8 +43,16 @@ def as_list(objects: Iterable[Json]) -> str:
 
 
 @contextmanager
-def control_plane() -> Iterator[Path]:
-    """Runs the servers, points Helm and kubectl at them, and yields a temporary directory."""
+def released_chart() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as directory:
+        run("git", "-C", REPOSITORY, "archive", f"--output={directory}/chart.tgz", f"{RELEASED}:deploy/helm", "quorate")
+        run("tar", "--extract", "--file", f"{directory}/chart.tgz", "--directory", directory)
+        yield Path(directory, "quorate")
+
+
+@contextmanager
+def control_plane(*controllers: str) -> Iterator[Path]:
+    """Runs the servers with further `controllers`, points Helm and kubectl at them, and yields a temporary directory."""
     install_tools()
     with ExitStack() as cleanup:
         directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
@@ -83,7 +93,8 @@ def control_plane() -> Iterator[Path]:
         wait_for("custom resources", lambda: run(KUBECTL, "wait", "crd", "--all", "--for=condition=Established"))
         start(
             *(cleanup, directory / "controllers.log", TOOLS / "bin/kube-controller-manager", f"--kubeconfig={config}"),
-            *("--controllers=job-controller,garbage-collector-controller", "--leader-elect=false", "--secure-port=0"),
+            *(f"--controllers={name}-controller" for name in ("job", "garbage-collector", *controllers)),
+            *("--leader-elect=false", "--secure-port=0"),
         )
         yield directory
 
@@ -123,11 +134,12 @@ class Release:
 
     def install(self, *settings: str, chart: Path = CHART) -> None:
         """Installs the chart, and makes all its nodes ready."""
-        run(*self.helm("install", "quorate", chart, *(f"--set={setting}" for setting in settings)))
+        run(*self.helm("install", "quorate", chart, "--no-hooks", *(f"--set={setting}" for setting in settings)))
         self.roll()
 
     def upgrade_command(self, *settings: str) -> tuple[str | Path, ...]:
-        return self.helm("upgrade", "quorate", CHART, "--reuse-values", *(f"--set={setting}" for setting in settings))
+        values = (f"--set={setting}" for setting in settings)
+        return self.helm("upgrade", "quorate", CHART, "--reuse-values", "--no-hooks", *values)
 
     def upgrade(self, *settings: str) -> str:
         return run(*self.upgrade_command(*settings))

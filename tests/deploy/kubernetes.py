@@ -68,6 +68,9 @@ class Namespace:
     def helm(self, *arguments: str | Path) -> str:
         return run(*INSIDE, "helm", "--namespace", self.name, *arguments)
 
+    def try_helm(self, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
+        return attempt(*INSIDE, "helm", "--namespace", self.name, *arguments)
+
     def get(self, *arguments: str) -> Json:
         found: Json = json.loads(self.kubectl("get", *arguments, "--output=json"))
         return found

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests the upgrades and rollbacks that the Helm chart refuses, and those that it must allow, on a real API server.
+"""Tests the upgrades that the Helm chart refuses, and those that it must allow, on a real API server.
 
 It needs micromamba, openssl and the repository's history. HELM names another Helm than the one that it installs.
 """
@@ -10,15 +10,12 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from common import REPOSITORY, expect, passed, run, run_test
-from control_plane import CHART, CRASHED, READY, REMOVED, RUNNING, Release, control_plane
+from common import Json, attempt, expect, passed, run, run_test
+from control_plane import CHART, CRASHED, READY, REMOVED, RUNNING, Release, control_plane, released_chart
 from manual import PAGE
-from rollback import rollback_with_tls, rollback_without_tls
 
-# Release 0.6.0, whose chart has none of these checks.
-RELEASED = "222bb4d1"
-SHRINK = ("quorate-3, quorate-4", "quorate node remove quorate-4.", "replicaCount=4", "node.forceShrink=true")
 ROTATE = ("Rotate the CA", "node.forceTlsChange=true")
+NO_TLS = "tls.mode=disabled,gateway.insecure=true"
 MIGRATE = ('auth = "optional"', "node.forceTlsChange=true")
 
 
@@ -49,37 +46,67 @@ def own_secret(name: str) -> str:
     return f"tls.mode=secrets,tls.secrets.node={name},tls.secrets.gateway={name}"
 
 
-def shrinking(release: Release, _: Path) -> None:
-    release.install("cluster.shards=10")
-    release.upgrade("replicaCount=5")
-    release.allows("replicaCount=3")
-    release.roll(3, 4, state=RUNNING)
-    release.refuses("replicaCount=3", saying=SHRINK)
-    release.report(3, 4, state=READY)
-    release.refuses("replicaCount=3", saying=SHRINK)
-    release.refuses("replicaCount=3", "node.forceRestart=true", "node.forceTlsChange=true", saying=SHRINK)
+def restarting(release: Release, _: Path) -> None:
+    release.install("replicaCount=5")
     for value in ("fullnameOverride=limiter", "nameOverride=limiter"):
-        release.refuses(value, saying=("renaming quorate to", "quorate-0, quorate-1", "node.forceShrink=true"))
-    passed("an upgrade may not delete two members, even ones that are not ready yet, or rename the nodes")
+        release.refuses(value, saying=("renaming quorate to",))
+    release.report(3, state=CRASHED)
+    release.refuses("image.tag=next", saying=("pod quorate-3 is not ready",))
+    release.allows("image.tag=next", "replicaCount=3")
+    release.report(3, 4, state=REMOVED)
+    release.allows("image.tag=next")
+    release.report(3, state={**REMOVED, **RUNNING})
+    release.refuses("image.tag=next", saying=("pod quorate-3 is not ready",))
+    passed("an upgrade may not rename the nodes, or restart them while a member is down; a removed node is no member")
 
-    release.allows("replicaCount=4")
-    release.allows("replicaCount=3", "restore=true")
-    for state in (REMOVED, {**REMOVED, **RUNNING}, CRASHED):
-        release.report(4, state=state)
-        release.allows("replicaCount=3")
-    release.report(0, 1, 2, 3, 4, state=RUNNING)
-    release.allows("replicaCount=3")
-    release.report(0, 1, 2, 3, 4, state=READY)
-    notes = release.upgrade("replicaCount=3", "node.forceShrink=true")
-    expect(release.replicas() == 3 and "WARNING: node.forceShrink" in notes, f"the override does not warn: {notes}")
-    passed("it may delete one member, removed and dead nodes, those of a cluster that is down, and any by force")
+
+def exposure(release: Release, _: Path) -> None:
+    def render(*arguments: str) -> tuple[str | Path, ...]:
+        return release.helm("template", "quorate", CHART, *arguments)
+
+    def rule(limit: Json, as_text: bool = False) -> str:
+        rules = {"domain": "shop", "descriptors": [{"key": "a", "descriptors": [{"key": "user", "rate_limit": limit}]}]}
+        return f"--set-json=gateway.envoy.config={json.dumps({'shop.yaml': json.dumps(rules) if as_text else rules})}"
+
+    def variable(name: str) -> str:
+        return f"--set-json=gateway.extraEnv={json.dumps([{'name': name, 'value': 'true'}])}"
+
+    own_key = {"policy": "monthly", "key_from": "user", "past_use": False}
+    refused = {
+        ("--set=tls.mode=disabled",): "gateway.insecure=true",
+        ("--set=tls.mode=disabled,gateway.tls.secret=own",): "gateway.insecure=true",
+        ("--set=gateway.tls.enabled=false",): "gateway.insecure=true",
+        (variable("QUORATE_GATEWAY_INSECURE"),): "set gateway.insecure instead",
+        (rule(own_key),): "clientCaSecret",
+        (rule(own_key, as_text=True),): "clientCaSecret",
+        (rule({"policy": "monthly"}),): "past_use",
+    }
+    for arguments, reason in refused.items():
+        done = attempt(*render(*arguments))
+        expect(done.returncode != 0 and reason in done.stderr, f"{arguments} is not refused clearly: {done.stderr}")
+    allowed: list[tuple[str, ...]] = [
+        (),
+        ("--set=tls.mode=disabled,gateway.enabled=false",),
+        ("--set=tls.mode=disabled", rule({"unit": "minute", "requests_per_unit": 5})),
+        ("--set=gateway.tls.enabled=false", variable("CONFIG_TYPE")),
+        ("--set=gateway.tls.clientCaSecret=proxies", rule(own_key)),
+        (rule({"policy": "monthly", "reserve": {"cost": 5}}),),
+        (rule({"policy": "monthly"}), variable("QUORATE_GATEWAY_PAST_USE")),
+    ]
+    for accepted in allowed:
+        expect("QUORATE_GATEWAY_INSECURE" not in run(*render(*accepted)), f"{accepted} makes the gateway insecure")
+    expect("QUORATE_INSECURE" not in run(*render("--set=gateway.insecure=true")), "the nodes follow gateway.insecure")
+    expect("QUORATE_GATEWAY_INSECURE" in run(*render(f"--set={NO_TLS}", rule(own_key))), "gateway.insecure is ignored")
+    passed("the gateway is insecure only on request, and values with which it could not serve are refused")
 
 
 def restoring(release: Release, programs: Path) -> None:
     release.install("replicaCount=5")
     release.write_secret("other", Authority(programs).signer())
-    release.allows("restore=true", "tls.mode=disabled")
+    release.allows("restore=true", NO_TLS)
     release.upgrade("restore=true")
+    hooks = run(*release.helm("get", "hooks", "quorate"))
+    expect("check-members" in hooks and "--next" not in hooks, "a restore removes members, or is open to rollbacks")
     release.roll()
     release.upgrade("restore=false", "replicaCount=3", "tls.generated.caSecret=other")
     expect(release.replicas() == 3, "the restore has not changed the number of nodes")
@@ -95,7 +122,7 @@ def changing_the_ca(release: Release, programs: Path) -> None:
         release.write_secret(name, secret)
     for change in ("tls.generated.caSecret=other", "tls.generated.caSecret=early", own_secret("foreign")):
         release.refuses(change, saying=ROTATE)
-    release.refuses("tls.mode=certManager", "node.forceRestart=true", "node.forceShrink=true", saying=ROTATE)
+    release.refuses("tls.mode=certManager", "node.forceRestart=true", saying=ROTATE)
     release.refuses("clusterDomain=example.test", saying=("Keep clusterDomain",))
     passed("an upgrade may not change the CA in one step")
 
@@ -150,7 +177,7 @@ def rotating_the_ca(release: Release, programs: Path) -> None:
 def migrating(release: Release, _: Path) -> None:
     optional = 'node.config=auth = "optional"'
     expect(f"--set '{optional}'" in PAGE, "the manual migrates in another way")
-    release.install("tls.mode=disabled")
+    release.install(NO_TLS)
     for mode in ("generated", "certManager"):
         release.refuses(f"tls.mode={mode}", saying=MIGRATE)
     release.refuses("tls.mode=generated", 'node.config=#auth = "optional"', saying=MIGRATE)
@@ -163,16 +190,16 @@ def migrating(release: Release, _: Path) -> None:
     release.roll(0)
     release.upgrade("node.config=")
     release.roll()
-    release.refuses("tls.mode=disabled", saying=MIGRATE)
-    release.refuses("tls.mode=disabled", optional, saying=MIGRATE)
+    release.refuses(NO_TLS, saying=MIGRATE)
+    release.refuses(NO_TLS, optional, saying=MIGRATE)
     release.upgrade(optional)
     release.roll()
-    release.upgrade("tls.mode=disabled", "node.config=")
+    release.upgrade(NO_TLS, "node.config=")
     passed('TLS goes on and off only through `auth = "optional"`')
 
 
 def single_node(release: Release, _: Path) -> None:
-    release.install("replicaCount=1", "cluster.initialMembers=1", "tls.mode=disabled")
+    release.install("replicaCount=1", "cluster.initialMembers=1", NO_TLS)
     release.allows("tls.mode=generated")
     release.refuses("tls.mode=generated", "replicaCount=3", saying=MIGRATE)
     passed("a single node turns TLS on in one step, unless it gets peers in the same one")
@@ -195,25 +222,22 @@ def cert_manager(release: Release, programs: Path) -> None:
     release.allows(own_secret("quorate-node-tls"))
     release.refuses("tls.certManager.issuerRef.name=other", saying=ROTATE)
     release.refuses("tls.mode=generated", saying=ROTATE)
-    release.refuses("tls.mode=disabled", saying=MIGRATE)
+    release.refuses(NO_TLS, saying=MIGRATE)
     passed("with cert-manager, an issuer with another CA is refused, and one that the chart cannot read is allowed")
 
 
 def from_the_last_release(release: Release, programs: Path) -> None:
-    with tempfile.TemporaryDirectory() as directory:
-        run("git", "-C", REPOSITORY, "archive", f"--output={directory}/chart.tgz", f"{RELEASED}:deploy/helm", "quorate")
-        run("tar", "--extract", "--file", f"{directory}/chart.tgz", "--directory", directory)
-        release.install("replicaCount=5", chart=Path(directory, "quorate"))
+    with released_chart() as chart:
+        release.install("replicaCount=5", chart=chart)
     ca = release.read_secret("quorate-ca")
     release.write_secret("other", Authority(programs).signer())
-    release.refuses("replicaCount=3", saying=SHRINK)
     release.refuses("tls.generated.caSecret=other", saying=ROTATE)
+    for gone in ("node.forceShrink=true", "node.checkRollback=false"):
+        release.refuses(gone, saying=("are gone",))
     run(*release.helm("upgrade", "quorate", CHART, "--reset-then-reuse-values", "--dry-run=server"))
     release.upgrade()
     expect(release.read_secret("quorate-ca") == ca, "the upgrade has replaced the CA")
-    expect("check-members" in run(*release.helm("get", "hooks", "quorate")), "--reuse-values has left the hook out")
-    run(*release.helm("rollback", "quorate", "1"))
-    passed("a release of the 0.6.0 chart is protected, upgrades with --reuse-values, and rolls back")
+    passed("a release of the 0.7.0 chart is protected, and upgrades with --reuse-values")
 
 
 def rendering(release: Release, _: Path) -> None:
@@ -228,21 +252,22 @@ def rendering(release: Release, _: Path) -> None:
             pod = spec.get("jobTemplate", found).get("spec", {}).get("template", found)
             if containers := pod.get("spec", {}).get("containers"):
                 default = pod["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"]
+                if "pre-" in found["metadata"].get("annotations", {}).get("helm.sh/hook", ""):
+                    secrets = [volume["secret"] for volume in pod["spec"]["volumes"] or [] if "secret" in volume]
+                    is_free = "serviceAccountName" not in pod["spec"] and all(each["optional"] for each in secrets)
+                    expect(is_free, f"{found['metadata']['name']} could not start before the first sync")
                 expect(default == containers[0]["name"], f"{found['metadata']['name']} has no container {default}")
-    passed("the chart renders without `lookup`, and every pod names its default container")
+    passed("the chart renders without `lookup`, every pod names its default container, and no hook needs the release")
 
-    has_hook = {"image.tag=0.6.0": False, "image.tag=v0.5.1-arm64": False, "node.checkRollback=false": False}
-    has_hook |= {"image.tag=0.7.0-rc.1": True, "image.tag=0.60.0": True, "image.tag=main": True}
-    for setting, expected in has_hook.items():
-        manifests = run(*release.helm("template", "quorate", CHART, "--set", setting))
-        expect(("check-members" in manifests) == expected, f"with {setting}, the hook's presence is not {expected}")
-    expect("is not checked" in release.upgrade("image.tag=0.6.0"), "the notes do not say that the hook is absent")
-    passed("an image that lacks the hook's command gets no hook")
+    for tag, is_old in {"0.7.0": True, "v0.5.1-arm64": True, "0.8.0-rc.1": False, "0.70.0": False}.items():
+        done = attempt(*release.helm("template", "quorate", CHART, f"--set=image.tag={tag}"))
+        expect(("lacks the commands" in done.stderr) == is_old, f"image.tag={tag} gives: {done.stderr}")
+    passed("an image that lacks the hooks' commands is refused")
 
 
 SCENARIOS: tuple[Callable[[Release, Path], None], ...] = (
-    *(shrinking, restoring, changing_the_ca, rotating_the_ca, migrating, single_node, cert_manager),
-    *(from_the_last_release, rendering, rollback_with_tls, rollback_without_tls),
+    *(restarting, exposure, restoring, changing_the_ca, rotating_the_ca, migrating, single_node, cert_manager),
+    *(from_the_last_release, rendering),
 )
 
 

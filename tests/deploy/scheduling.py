@@ -38,7 +38,7 @@ def check_scheduling() -> None:
         namespace = Namespace(name)
         create(*(machine(name, has_zones) for name in MACHINES))
         values = (f"--set-json={part}={json.dumps(PLACEMENT)}" for part in ("node", "gateway"))
-        namespace.helm("install", "quorate", "deploy/helm/quorate", *values)
+        namespace.helm("install", "quorate", "deploy/helm/quorate", "--no-hooks", *values)
         for component, count in (("node", 3), ("gateway", 2)):
             machines = placed(namespace, component, count)
             expect(len(machines) == count, f"{name}, the {count} {component} pods share {machines}")

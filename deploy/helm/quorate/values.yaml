@@ -10,12 +10,12 @@ bindAddress: 0.0.0.0
 image:
   # Build the image from deploy/Dockerfile, and push it to your registry.
   repository: quorate
-  # Defaults to the chart's appVersion.
+  # Defaults to the chart's appVersion. The chart needs 0.8.0 or newer.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# The number of nodes. Remove nodes from the cluster before you lower it.
+# The number of nodes. Lowering it removes the last ones from the cluster first.
 replicaCount: 3
 
 cluster:
@@ -59,7 +59,7 @@ tls:
     policies: ""  # operator
     backup: ""    # admin
 
-# A Job applies these at each install and upgrade.
+# A Job applies these at each install and upgrade. A mistake in them fails the command before anything changes.
 policies:
   # Policies by name, with the fields of docs/policies.md:
   #   per-user: {algorithm: token_bucket, capacity: 200, refill: 100/m}
@@ -87,13 +87,8 @@ node:
   minReadySeconds: 15
   # Lets an upgrade restart nodes while another is not ready, which can lose the quorum.
   forceRestart: false
-  # Lets an upgrade delete more than one running member, which can lose the quorum.
-  forceShrink: false
   # Lets an upgrade change the CA, or turn TLS on or off, although the new pods cannot talk to the old ones.
   forceTlsChange: false
-  # Refuses a rollback to this revision if it would delete more than one running member. The check needs an image of
-  # 0.7.0 or newer. Turn it off for an older image whose tag does not begin with its version.
-  checkRollback: true
   # DoNotSchedule leaves a pod pending instead of putting it in the same zone, or on the same machine, as another.
   spread: {zones: ScheduleAnyway, hosts: ScheduleAnyway}
   extraEnv: []
@@ -112,6 +107,9 @@ gateway:
   # A Secret whose key `token` replaces the gateway's certificate and `allowedPolicies`. Negative hits need a token
   # with --allow-give-back.
   tokenSecret: ""
+  # Serves /v1 to callers without TLS or, if tls.mode is disabled, without a token: they then have an admin's rights. It
+  # also allows Envoy's rules with `key_from` without `tls.clientCaSecret`.
+  insecure: false
   # TLS on the HTTP and gRPC ports, unless tls.mode is disabled.
   tls:
     enabled: true
@@ -157,7 +155,7 @@ backup:
     size: 10Gi
     storageClass: ""
 
-# The pods that apply policies, save backups, check rollbacks and run `helm test`.
+# The pods that check and apply policies, save backups, remove nodes and run `helm test`.
 jobs:
   # Verifying a backup takes the memory of its largest shard.
   resources:

@@ -8,7 +8,7 @@ use clap::{Arg, ArgAction, ArgMatches, CommandFactory as _, FromArgMatches as _,
 
 use super::{
     adjust, audit, backtest, bench, block, cert, check, cluster, completions, context, correct, credits, debug, erase,
-    examples, explain, false_positive, keys, man, node, overrides, permit, plan, policy, request, reserve, reset,
+    examples, explain, false_positive, hook, keys, man, node, overrides, permit, plan, policy, request, reserve, reset,
     shard, snapshot, token, top, unblock, usage,
 };
 use crate::exit;
@@ -207,6 +207,9 @@ pub enum Command {
     /// Report that a policy has denied a key wrongly
     #[command(display_order = 6)]
     FalsePositive(false_positive::FalsePositiveArgs),
+    /// Run a step of the Helm chart
+    #[command(subcommand, hide = true)]
+    Hook(hook::HookCommand),
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ pub mod erase;
 mod examples;
 pub mod explain;
 pub mod false_positive;
+pub mod hook;
 mod key_warnings;
 pub mod keys;
 pub mod man;
@@ -29,6 +30,7 @@ pub mod plan;
 pub mod policy;
 pub mod recover;
 mod relative;
+mod removed_certificate;
 pub mod request;
 pub mod reserve;
 pub mod reset;
@@ -140,5 +142,6 @@ fn dispatch(global: &Global, command: Command) -> Outcome {
         Command::Unblock(args) => block_on(unblock::run(global, args)),
         Command::Erase(args) => block_on(erase::run(global, args)),
         Command::FalsePositive(args) => block_on(false_positive::run(global, args)),
+        Command::Hook(command) => hook::run(global, command),
     }
 }

@@ -18,7 +18,7 @@ use crate::identity::{ClusterId, Identity};
 use crate::raft::snapshots;
 use crate::{caps, log};
 
-const NAME: &str = "member";
+pub(super) const NAME: &str = "member";
 const TEMP_NAME: &str = "member.new";
 const MAGIC: &[u8; 8] = b"QRMEMBER";
 const VERSION: u32 = 1;

@@ -18,6 +18,8 @@ pub struct FormingSettings {
     pub initial_replicas: u32,
     /// Whether a node with an empty data directory replaces the member that had its address.
     pub rejoin: bool,
+    /// The advertised addresses at which a removed node joins again. If there are any, it deletes its data.
+    pub expected_members: Vec<String>,
     /// How long others may resolve the node's name to its previous IP address after it starts.
     pub dns_cache: Duration,
 }

@@ -63,7 +63,7 @@ pub fn load(sources: &Sources) -> Result<Settings, Problems> {
     // Dropping the certificates would start a plaintext node that its operator believes to be protected.
     let forms = config.forming != FormingSettings::default();
     let is_dropped = |name| match name {
-        "initial_members" | "rejoin" => forms,
+        "initial_members" | "rejoin" | "expected_members" => forms,
         "http" => config.http.is_some(),
         _ => TLS_FILES.contains(&name),
     };

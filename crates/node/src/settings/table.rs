@@ -161,6 +161,16 @@ pub const SETTINGS: &[Setting] = &[
         set: |config, value| config.forming.rejoin = value.bool(),
     },
     Setting {
+        name: "expected_members",
+        kind: Kind::Text("hosts and ports, such as node-1.example.com:7600,node-2.example.com:7600", are_advertisable),
+        default: "",
+        meaning: "For an orchestrator that reuses volumes: the nodes that should be members. With it, a removed node \
+            deletes its data, and joins under a new ID once it starts with its own address in this list.",
+        set: |config, value| {
+            config.forming.expected_members = value.text().split_terminator(',').map(str::to_owned).collect()
+        },
+    },
+    Setting {
         name: "dns_cache_ms",
         kind: Kind::Whole(0, 600_000),
         default: "0",

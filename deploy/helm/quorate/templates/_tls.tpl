@@ -1,13 +1,14 @@
 {{/*
 Gives a pod its credentials, in every mode as ca.crt, a certificate and a key in /etc/quorate/tls. A template that takes
-a list gets the root context and a component: node, gateway, policies or backup.
+a list gets the root context and a component: node, gateway, policies, backup or shrink. A hook puts "hook" between them,
+and then starts even if its Secret does not exist yet.
 
 Helm cannot put a role into a certificate. So in the mode `generated`, an init container issues it. Only that container
 mounts the CA's key.
 */}}
 
 {{- define "quorate.tls.role" -}}
-{{ get (dict "node" "node" "gateway" "client" "policies" "operator" "backup" "admin") . }}
+{{ get (dict "node" "node" "gateway" "client" "policies" "operator" "backup" "admin" "shrink" "admin") . }}
 {{- end }}
 
 {{- define "quorate.tls.caSecret" -}}
@@ -17,12 +18,14 @@ mounts the CA's key.
 {{/* The Secret from which a component gets ca.crt. */}}
 {{- define "quorate.tls.secret" -}}
 {{- $ := first . }}
+{{- /* Of the Secrets that may remove nodes, only their own is sure to exist. */}}
+{{- $component := eq (last .) "shrink" | ternary "node" (last .) }}
 {{- if eq $.Values.tls.mode "generated" }}
 {{- include "quorate.tls.caSecret" $ }}
 {{- else if eq $.Values.tls.mode "certManager" }}
-{{- include "quorate.fullname" $ }}-{{ last . }}-tls
+{{- include "quorate.fullname" $ }}-{{ $component }}-tls
 {{- else }}
-{{- get $.Values.tls.secrets (last .) | required (printf "tls.mode is secrets, so set tls.secrets.%s" (last .)) }}
+{{- get $.Values.tls.secrets $component | required (printf "tls.mode is secrets, so set tls.secrets.%s" $component) }}
 {{- end }}
 {{- end }}
 
@@ -44,12 +47,12 @@ mounts the CA's key.
 initContainers:
   - name: certificate
     {{- include "quorate.container" (list $ $values) | nindent 4 }}
-    command: [quorate, cert, {{ eq $component "node" | ternary "node" "client" }}, {{ $component }}]
+    command: [quorate, {{ if has "hook" (rest .) }}hook, {{ end }}cert, {{ eq $component "node" | ternary "node" "client" }}, {{ $component }}]
     args:
       - --dir=/etc/quorate/ca
       - --out=/run/quorate
       {{- /* Nothing renews it while the pod runs, so it lasts as long as the CA. */}}
-      - --valid-for=3650d
+      - --valid-for={{ has "hook" (rest .) | ternary "1d" "3650d" }}
       - --force
       {{- if eq $component "node" }}
       - --host={{ include "quorate.tls.nodeHosts" $ }}
@@ -93,6 +96,9 @@ initContainers:
   secret:
     secretName: {{ include "quorate.tls.secret" . | quote }}
     defaultMode: 0440
+    {{- if has "hook" (rest .) }}
+    optional: true
+    {{- end }}
 {{- end }}
 {{- if eq $mode "generated" }}
     items: [{key: ca.crt, path: ca.crt}]
@@ -100,6 +106,9 @@ initContainers:
   secret:
     secretName: {{ include "quorate.tls.secret" . | quote }}
     defaultMode: 0440
+    {{- if has "hook" (rest .) }}
+    optional: true
+    {{- end }}
 - name: certificate
   emptyDir: {medium: Memory, sizeLimit: 1Mi}
 {{- end }}

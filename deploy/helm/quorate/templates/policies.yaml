@@ -1,3 +1,14 @@
+{{- define "quorate.policiesArguments" -}}
+- --file=/etc/quorate/policies/policies.toml
+- --message=Helm release {{ .Release.Name }}
+{{- if .Values.policies.prune }}
+- --prune
+{{- end }}
+{{- if .Values.policies.confirm }}
+- --yes
+{{- end }}
+{{- end }}
+
 {{- define "quorate.policiesPod" }}
 {{- $policies := list . "policies" -}}
 metadata:
@@ -13,14 +24,7 @@ spec:
       {{- include "quorate.container" (list . .Values.jobs) | nindent 6 }}
       command: [quorate, policy, apply]
       args:
-        - --file=/etc/quorate/policies/policies.toml
-        - --message=Helm release {{ .Release.Name }}
-        {{- if .Values.policies.prune }}
-        - --prune
-        {{- end }}
-        {{- if .Values.policies.confirm }}
-        - --yes
-        {{- end }}
+        {{- include "quorate.policiesArguments" . | nindent 8 }}
       env:
         {{- include "quorate.clientEnv" $policies | nindent 8 }}
       volumeMounts:
@@ -33,7 +37,21 @@ spec:
 {{- end }}
 
 {{- with and (not .Values.restore) (include "quorate.policyFile" . | trim) }}
-{{- $pod := include "quorate.policiesPod" $ -}}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "quorate.metadata" (list $ "check" "-check") | nindent 2 }}
+  annotations:
+    {{- include "quorate.hook" (list "pre-install,pre-upgrade" -4 true) | nindent 4 }}
+data:
+  policies.toml: {{ toJson . }}
+---
+# A file that the Job below could not apply fails the command before anything changes.
+{{- $command := concat (list "hook" "check-policies" "--timeout=5s") (include "quorate.policiesArguments" $ | fromYamlArray) }}
+{{- $check := dict "root" $ "component" "check" "events" "pre-install,pre-upgrade" "weight" -3 "credentials" "policies" }}
+{{ include "quorate.hookJob" (merge $check (dict "command" $command "configMap" (print (include "quorate.fullname" $) "-check"))) }}
+---
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -41,15 +59,23 @@ metadata:
 data:
   policies.toml: {{ toJson . }}
 ---
-# This is no hook, because `helm install --wait` runs hooks once the gateway is ready, and the gateway waits for its
-# policies. Each upgrade gives it a new name, and so runs it again.
+# This is no hook of Helm, because `helm install --wait` runs hooks once the gateway is ready, and the gateway waits for
+# its policies. Each rendering gives it a new name, and so runs it again, even if earlier values return.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- include "quorate.metadata" (list $ "policies" (print $.Release.Revision $pod | sha256sum | trunc 8 | print "-policies-")) | nindent 2 }}
+  {{- include "quorate.metadata" (list $ "policies" (randAlphaNum 8 | lower | print "-policies-")) | nindent 2 }}
+  annotations:
+    # Argo CD runs it in each sync, and leaves it out when it compares.
+    argocd.argoproj.io/hook: Sync
+    argocd.argoproj.io/hook-delete-policy: HookSucceeded
 spec:
   # It fails until the cluster has formed. These retries take about half an hour.
   backoffLimit: 10
+  {{- if not (include "quorate.hasLookup" $) }}
+  # Only Helm deletes the previous Job.
+  ttlSecondsAfterFinished: 86400
+  {{- end }}
   template:
-    {{- $pod | nindent 4 }}
+    {{- include "quorate.policiesPod" $ | nindent 4 }}
 {{- end }}

@@ -1,5 +1,12 @@
 {{- /* Refuses the combinations of values that the schema cannot describe well. It renders nothing. */}}
 {{- $gateway := .Values.gateway }}
+{{- if regexMatch `^v?0\.[0-7]([^0-9]|$)` (.Values.image.tag | default "") }}
+{{- fail (printf "image.tag=%s lacks the commands that this chart runs; use 0.8.0 or newer, or return to that release with `helm rollback`" .Values.image.tag) }}
+{{- end }}
+{{- /* `--reuse-values` brings the defaults of chart 0.7.0 along, so the schema has to accept these two. */}}
+{{- if or .Values.node.forceShrink (not (dig "checkRollback" true .Values.node)) }}
+{{- fail "node.forceShrink and node.checkRollback are gone, because a lower replicaCount now removes the nodes safely; delete them from your values, or pass --set node.forceShrink=false,node.checkRollback=true" }}
+{{- end }}
 {{- if lt (int .Values.replicaCount) (int .Values.cluster.initialMembers) }}
 {{- fail "replicaCount is below cluster.initialMembers, so the cluster could not form; for a new, smaller cluster, lower both" }}
 {{- end }}
@@ -33,4 +40,5 @@
 {{- if and $issuesCertificate $gateway.forwardAuthRules (not (without $gateway.allowedPolicies "envoy/*")) }}
 {{- fail "the gateway may not charge the policies of gateway.forwardAuthRules; add them to gateway.allowedPolicies" }}
 {{- end }}
+{{- include "quorate.gateway.validate" . }}
 {{- end }}

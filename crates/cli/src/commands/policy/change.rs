@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_core::PolicyVersion;
+use quorate_core::policy::file::PolicyFile;
 
 use super::compare_and_swap::{Preview, RetryOn, update};
 use super::inspect::before_last_change;
@@ -17,13 +18,49 @@ use crate::output::{note, show};
 use crate::views::policy::{AppliedView, ChangeView, ChangesView, ResetView};
 use crate::{connect, policies};
 
-pub(super) async fn apply(global: &Global, mut args: ApplyArgs) -> Outcome {
-    let (name, mut file) = (policies::name(args.file.path()), policies::read_file(args.file.path())?);
+pub(super) async fn apply(global: &Global, args: ApplyArgs) -> Outcome {
+    let (changes, overrides, apply) = apply_file(global, read_applicable(&args)?, args).await?;
+    show_changes(global, changes, overrides, &apply)
+}
+
+/// Fails if [`apply`] would refuse the file, and changes nothing. A cluster that is down has no say.
+pub(in crate::commands) async fn check_apply(global: &Global, args: ApplyArgs) -> Outcome {
+    let (file, consent) = (read_applicable(&args)?, args.change.consent);
+    let failure = match connect::cluster(global).await {
+        Err(failure) => failure,
+        Ok(_) => match apply_file(global, file, ApplyArgs { dry_run: true, ..args }).await {
+            Ok((changes, ..)) if changes.warnings.is_empty() || consent.ensure_possible().is_ok() => {
+                return Ok(Code::Ok);
+            }
+            Ok((changes, ..)) => {
+                let message = format!("{}\nto accept that, set policies.confirm=true", changes.warnings.join("\n"));
+                return Err(Failure::failed(message));
+            }
+            Err(failure) if matches!(failure.code, Code::Unreachable | Code::NoLeader) => failure,
+            Err(failure) => return Err(failure),
+        },
+    };
+    note(&format!("quorate: the file is valid, but was not compared with the cluster: {}", failure.message));
+    Ok(Code::Ok)
+}
+
+/// Reads the file, and fails if there is nothing in it to apply.
+fn read_applicable(args: &ApplyArgs) -> Result<PolicyFile, Failure> {
+    let (name, file) = (policies::name(args.file.path()), policies::read_file(args.file.path())?);
     if file.defs.is_empty() && ((file.overrides.is_empty() && file.plans.is_empty()) || args.prune) {
         return Err(Failure::failed(format!(
             "{name} contains no policies; to remove policies, use `quorate policy rm`"
         )));
     }
+    Ok(file)
+}
+
+async fn apply_file(
+    global: &Global,
+    mut file: PolicyFile,
+    mut args: ApplyArgs,
+) -> Result<(ChangesView, OverridePlan, PolicyUpdate), Failure> {
+    let name = policies::name(args.file.path());
     let active = if args.prune { None } else { Some(connect::admin(global)?.policies().list().await?) };
     let mut merged = policies::merged(&file, active.as_ref().map_or(&[], |set| set.as_slice()), &name)?;
     let has_only_plans = file.defs.is_empty() && !file.plans.is_empty();
@@ -52,7 +89,7 @@ pub(super) async fn apply(global: &Global, mut args: ApplyArgs) -> Outcome {
             Failure { message, ..failure }
         })?;
     }
-    show_changes(global, changes, overrides, &apply)
+    Ok((changes, overrides, apply))
 }
 
 pub(super) async fn rollback(global: &Global, args: RollbackArgs) -> Outcome {

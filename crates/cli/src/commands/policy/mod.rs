@@ -13,6 +13,7 @@ use clap::{Args, Subcommand};
 use quorate_core::text::number::whole_in;
 use quorate_core::{Stamp, UnitsError};
 
+pub(super) use self::change::check_apply;
 use self::warnings::{escrow_warnings, key_warnings, option_warnings, plan_warnings, warn};
 use crate::commands::runtime::block_on;
 use crate::consent::Consent;

@@ -13,6 +13,7 @@ mod http;
 mod load;
 mod logging;
 mod notify;
+mod removed;
 pub(super) mod warnings;
 
 use std::io::ErrorKind;
@@ -20,6 +21,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use quorate_client::address::is_same;
 use quorate_client::task;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -31,6 +33,7 @@ use super::environment::Environment;
 use super::failure::Failure;
 use super::readiness::Stage;
 use crate::clock::Wall;
+use crate::disk::{Disk, ignore_not_found};
 use crate::raft::runtime::align_timers;
 use crate::settings::{Config, Settings};
 use crate::tls::NodeTls;
@@ -81,11 +84,20 @@ fn run_boxed(config: Config, tls: NodeTls, env: Customize<'_>) -> Result<(), Fai
     };
     let runtime = builder.worker_threads(settings.threads).enable_all().build();
     let runtime = runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
-    let done = runtime.block_on(serve(config, tls, env, &log_filter));
+    let (data_dir, may_return) = (settings.data_dir.clone(), !config.forming.expected_members.is_empty());
+    // This keeps the data directory locked after the node has stopped.
+    let mut disk = None;
+    let done = runtime.block_on(serve(config, tls, env, &log_filter, &mut disk));
     // After a failure or an abandoned startup, the groups end with the runtime.
     log_filter.activate();
     // Any remaining tasks have no responses left to send, so do not wait long for them.
     runtime.shutdown_timeout(Duration::from_secs(1));
+    if may_return
+        && matches!(done, Err(Failure::Removed(_)))
+        && let Err(error) = ignore_not_found(removed::retire(&data_dir))
+    {
+        tracing::warn!(%error, "cannot delete the data of this removed node; the next start tries again");
+    }
     quorate_http::stderr::flush();
     done
 }
@@ -95,6 +107,7 @@ async fn serve(
     tls: NodeTls,
     customize: Customize<'_>,
     log_filter: &ShutdownFilter,
+    disk: &mut Option<Disk>,
 ) -> Result<(), Failure> {
     let settings = &config.settings;
     let listen = |kind| signal(kind).map_err(|error| format!("cannot listen for signals: {error}"));
@@ -121,6 +134,10 @@ async fn serve(
         None => None,
     };
     let env = Environment::real(&settings.data_dir).await.map_err(|error| error.to_string())?;
+    *disk = Some(env.disk.clone());
+    let is_expected = config.forming.expected_members.iter().any(|member| is_same(member, &settings.advertise));
+    // This blocks, but nothing is served yet.
+    removed::reuse(&settings.data_dir, is_expected)?;
     let env = customize(env.with_tls(tls.clone()));
     let metrics_node = Arc::new(OnceLock::<Weak<Node>>::new());
     if let Some(metrics_listener) = metrics_listener {

@@ -43,6 +43,9 @@ spec:
             # Keeps serving after SIGTERM until the Service has dropped the pod.
             - {name: QUORATE_GATEWAY_SHUTDOWN_DELAY, value: 5s}
             - {name: QUORATE_GATEWAY_SERVE_JSON, value: {{ $values.envoy.serveJson | default false | quote }}}
+            {{- if $values.insecure }}
+            - {name: QUORATE_GATEWAY_INSECURE, value: "true"}
+            {{- end }}
             {{- if $listenerSecret }}
             - {name: QUORATE_GATEWAY_TLS_CERT, value: /etc/quorate/listener/tls.crt}
             - {name: QUORATE_GATEWAY_TLS_KEY, value: /etc/quorate/listener/tls.key}

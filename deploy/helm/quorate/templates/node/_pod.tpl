@@ -8,8 +8,8 @@ metadata:
   {{- include "quorate.podMetadata" (list . "node" .Values.node "node" $annotations) | nindent 2 }}
 spec:
   {{- include "quorate.spreadPodSpec" $node | nindent 2 }}
-  # On SIGTERM, a node transfers its leaderships before it exits.
-  terminationGracePeriodSeconds: 30
+  # A node exits within seconds of SIGTERM. The rest of this week is for a removal that the preStop hook waits for.
+  terminationGracePeriodSeconds: 604800
   {{- include "quorate.tls.initContainers" $node | nindent 2 }}
   containers:
     - name: node
@@ -38,6 +38,9 @@ spec:
         - name: QUORATE_JOIN
           valueFrom:
             configMapKeyRef: {name: {{ $name }}-node, key: join}
+        - name: QUORATE_EXPECTED_MEMBERS
+          valueFrom:
+            configMapKeyRef: {name: {{ $name }}-members, key: expected, optional: true}
         {{- /* Left at its default of 3, this setting also suits a cluster that starts with fewer nodes. */}}
         {{- if ne (int .Values.cluster.replicas) 3 }}
         - {name: QUORATE_INITIAL_REPLICAS, value: {{ int .Values.cluster.replicas | quote }}}
@@ -66,6 +69,11 @@ spec:
         {{- with .Values.node.extraEnv }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+      {{- if not .Values.restore }}
+      lifecycle:
+        preStop:
+          exec: {command: [quorate, hook, leave, --keep-file=/etc/quorate/members/keep]}
+      {{- end }}
       ports:
         - {name: grpc, containerPort: 7600}
         - {name: metrics, containerPort: 7680}
@@ -75,11 +83,13 @@ spec:
         periodSeconds: 2
         timeoutSeconds: 2
         failureThreshold: 300
+        terminationGracePeriodSeconds: 30
       livenessProbe:
         httpGet: {path: /livez, port: metrics}
         periodSeconds: 10
         timeoutSeconds: 5
         failureThreshold: 6
+        terminationGracePeriodSeconds: 30
       readinessProbe:
         httpGet: {path: {{ .Values.restore | default false | ternary "/livez" "/readyz" }}, port: metrics}
         periodSeconds: 2
@@ -87,6 +97,7 @@ spec:
       volumeMounts:
         - {name: data, mountPath: /var/lib/quorate}
         - {name: config, mountPath: /etc/quorate/config, readOnly: true}
+        - {name: members, mountPath: /etc/quorate/members, readOnly: true}
         {{- if .Values.restore }}
         - {name: tmp, mountPath: /tmp}
         {{- end }}
@@ -94,6 +105,8 @@ spec:
   volumes:
     - name: config
       configMap: {name: {{ $name }}-node}
+    - name: members
+      configMap: {name: {{ $name }}-members, optional: true}
     {{- if .Values.restore }}
     - {name: tmp, emptyDir: {}}
     {{- end }}

@@ -3,7 +3,8 @@ Fails if an upgrade would restart the nodes while one is not ready. Takes the ro
 pod template.
 
 A disruption budget does not govern a rolling update, which begins with the highest ordinal whatever the state of the
-others. So only that pod may be down: it is replaced first, and the update then waits for it.
+others. So only that pod may be down: it is replaced first, and the update then waits for it. A removed node, which
+exits with code 3, is in no quorum.
 */}}
 {{- define "quorate.refuseUnsafeRestart" -}}
 {{- $ := first . }}
@@ -14,7 +15,12 @@ others. So only that pod may be down: it is replaced first, and the update then 
 {{- if and $current (ne (get $annotations "checksum/pod") (last .)) (not $isRestore) (not $.Values.node.forceRestart) }}
 {{- range $ordinal := untilStep 0 (min $current.spec.replicas (sub $.Values.replicaCount 1) | int) 1 }}
 {{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $ordinal) }}
-{{- if not (include "quorate.isReady" $pod) }}
+{{- $isRemoved := false }}
+{{- range dig "status" "containerStatuses" list $pod }}
+{{- $exit := dig "state" "terminated" (dig "lastState" "terminated" dict .) . }}
+{{- $isRemoved = or $isRemoved (and (eq .name "node") (eq (int $exit.exitCode) 3) (not (hasKey (.state | default dict) "running"))) }}
+{{- end }}
+{{- if not (or $isRemoved (include "quorate.isReady" $pod)) }}
 {{- fail (printf "pod %s-%d is not ready, so restarting another node could lose the quorum; repair it first, or set node.forceRestart=true if this upgrade is the repair" $name $ordinal) }}
 {{- end }}
 {{- end }}

@@ -1,7 +1,7 @@
 {{- $node := list . "node" }}
 {{- $name := include "quorate.fullname" . }}
 {{- $pod := include "quorate.nodePod" . }}
-{{- include "quorate.refuseUnsafeShrink" . }}
+{{- include "quorate.refuseRename" . }}
 {{- include "quorate.refuseSplit" (list . $pod) }}
 {{- include "quorate.refuseUnsafeRestart" (list . (sha256sum $pod)) -}}
 apiVersion: apps/v1

@@ -6,7 +6,7 @@ because a kubelet never rereads an immutable Secret: after a reinstall, it could
 {{- define "quorate.tls.isImmutable" }}
 {{- $existing := last . }}
 {{- if $existing }}{{ $existing.immutable | default false }}
-{{- else }}{{ lookup "v1" "Secret" (first .).Release.Namespace "" | empty }}
+{{- else }}{{ include "quorate.hasLookup" (first .) | empty }}
 {{- end }}
 {{- end }}
 {{- /*

@@ -1,0 +1,41 @@
+{{- /*
+Makes the members follow replicaCount. A rollback renders no template: Helm runs the hooks that it has stored with the
+target revision, so each revision lists the nodes that it keeps.
+
+1. The ConfigMap changes first. A removed node reads `expected` whenever its container starts. It stays out while it is not
+   listed, and otherwise joins again with an empty data directory.
+2. A Job removes the other members. If that is unsafe, it fails an upgrade.
+3. A failed rollback hook would leave the release pending, so a rollback goes on. Only a rollback sets `keep`, and the
+   preStop hook of a pod that is not listed there waits until its node is removed.
+*/}}
+{{- $members := include "quorate.addresses" (list . 0 .Values.replicaCount) }}
+{{- $lists := dict "pre-install,pre-upgrade,pre-rollback" (dict "expected" $members) }}
+{{- /* Both have one name, which only Helm's own hooks may. */}}
+{{- if and (include "quorate.hasLookup" .) (not .Values.restore) }}
+{{- $lists = dict "pre-install,pre-upgrade" (dict "expected" $members) "pre-rollback" (dict "expected" $members "keep" $members) }}
+{{- end }}
+{{- range $events, $data := $lists }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "quorate.metadata" (list $ "node" "-members") | nindent 2 }}
+  annotations:
+    {{- include "quorate.hook" (list $events -2 false) | nindent 4 }}
+data:
+  {{- toYaml $data | nindent 2 }}
+{{- end }}
+
+{{- $job := dict "root" . "weight" -1 "credentials" "shrink" }}
+{{- $next := include "quorate.addresses" (list . .Values.replicaCount (add1 .Values.replicaCount)) }}
+{{- $shrink := list "hook" "shrink" (print "--keep=" $members) (print "--next=" $next) }}
+{{- $rollback := append $shrink "--rollback" }}
+{{- if .Values.restore }}
+{{- /* This revision runs only idle nodes, so a rollback to it would stop the cluster. */}}
+{{- $rollback = list "cluster" "check-members" "--keep=127.0.0.1:7600" }}
+{{- else }}
+---
+{{ include "quorate.hookJob" (merge (dict "component" "shrink" "events" "pre-upgrade" "command" $shrink) $job) }}
+{{- end }}
+---
+{{ include "quorate.hookJob" (merge (dict "component" "rollback" "events" "pre-rollback" "command" $rollback) $job) }}
