@@ -121,12 +121,6 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     );
     // A closed standard output is not an error.
     let _ = std::io::stdout().lock().write_all(text.as_bytes());
-    if plan.zones.is_empty() && of.nodes.values().any(|node| !node.zone.is_empty()) {
-        print_notice(
-            "restore: warning: the old nodes had zones, but the new ones have none, and a member's zone is permanent; \
-             to keep zones, wipe the data directory and restore again with --zones",
-        );
-    }
     Ok(())
 }
 
