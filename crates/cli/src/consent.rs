@@ -41,11 +41,6 @@ impl Consent {
         note("quorate: type the cluster's name to confirm:");
         read_confirmation(cluster, &mut io::stdin().lock())
     }
-
-    /// Asks whether to take an optional step. `--yes` skips the question, and the step.
-    pub(crate) fn offer(self, question: &str) -> bool {
-        !self.yes && agrees(question)
-    }
 }
 
 /// Asks `question`, and returns whether the answer is yes.

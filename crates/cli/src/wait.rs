@@ -51,6 +51,11 @@ impl WaitOutcome {
 }
 
 impl WaitOptions {
+    /// Returns false if `--no-wait` was given.
+    pub(crate) fn waits(self) -> bool {
+        !self.no_wait
+    }
+
     /// Unless `--no-wait` was given, polls the cluster until the operation completes or `--wait` expires. Prints each
     /// new progress message to standard error.
     ///

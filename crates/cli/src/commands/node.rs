@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use quorate_client::admin::{MembershipState, NodeRemoval};
 use quorate_core::NodeId;
 
-use super::revoke::NodeCertificate;
+use super::removed_certificate::{CertificateOptions, NodeCertificate};
 use crate::connect;
 use crate::consent::Consent;
 use crate::diagnose::{first_warning, group_names, groups_needing, removal_blocker, replica_count};
@@ -62,18 +62,17 @@ pub struct RemoveArgs {
     #[arg(value_name = "NODE")]
     node: NodeName,
     /// Cancel a removal that has not finished yet
-    #[arg(long, conflicts_with = "revoke_cert")]
+    #[arg(long, conflicts_with_all = ["cert", "keep_cert"])]
     undo: bool,
     #[command(flatten)]
     options: RemovalOptions,
 }
 
 /// The options that `node remove` and `node replace` share.
-#[derive(Clone, Copy, Debug, Args)]
+#[derive(Debug, Args)]
 struct RemovalOptions {
-    /// Revoke the node's certificate once it has left, without asking
-    #[arg(long, conflicts_with = "no_wait")]
-    revoke_cert: bool,
+    #[command(flatten)]
+    certificate: CertificateOptions,
     #[command(flatten)]
     consent: Consent,
     #[command(flatten)]
@@ -166,19 +165,17 @@ async fn cancel_removal(global: &Global, node: &NodeName) -> Outcome {
 }
 
 async fn remove(global: &Global, node: &NodeName, replacement: Option<&NodeName>, options: RemovalOptions) -> Outcome {
-    let RemovalOptions { revoke_cert, consent, .. } = options;
-    consent.ensure_possible()?;
+    options.consent.ensure_possible()?;
     let status = connect::cluster(global).await?;
     let node = node.find(&status)?;
     let replacement = replacement.map(|replacement| replacement.find(&status)).transpose()?;
     if replacement.is_some_and(|replacement| replacement.id == node.id) {
         return Err(Failure::usage(format!("n{} cannot replace itself", node.id)));
     }
-    if revoke_cert {
-        NodeCertificate::of(&status, node).ensure_revocable(global).await?;
-    }
-    consent.ask(&status.name, &removal_plan(&status, node, replacement))?;
-    carry_out_removal(global, &status, node, replacement, options).await
+    let certificate = options.certificate.prepare(global, &status, node, options.wait_options.waits()).await?;
+    let plan = removal_plan(&status, node, replacement);
+    options.consent.ask(&status.name, &format!("{plan}{}", certificate.plan()))?;
+    carry_out_removal(global, &status, node, replacement, certificate, options.wait_options).await
 }
 
 /// Replaces a node by one that has yet to join. It asks first, so that the removal starts right after the join.
@@ -189,13 +186,9 @@ async fn replace_on_join(global: &Global, ReplaceArgs { old, with, options, .. }
         return remove(global, &old, Some(&with), options).await;
     }
     let node = old.find(&status)?;
-    if options.revoke_cert {
-        NodeCertificate::of(&status, node).ensure_revocable(global).await?;
-    }
-    options.consent.ask(
-        &status.name,
-        &format!("{} will be removed permanently as soon as its replacement has joined", node.name()),
-    )?;
+    let certificate = options.certificate.prepare(global, &status, node, true).await?;
+    let plan = format!("{} will be removed permanently as soon as its replacement has joined", node.name());
+    options.consent.ask(&status.name, &format!("{plan}{}", certificate.plan()))?;
     let joined = options.wait_options.poll(global, |status| match with.find(status) {
         Ok(new) if new.standing == MembershipState::Member => Progress::Done,
         _ => Progress::Pending("waiting for the new node to join; start it now".to_owned()),
@@ -207,7 +200,9 @@ async fn replace_on_join(global: &Global, ReplaceArgs { old, with, options, .. }
         ));
     }
     let status = connect::cluster(global).await?;
-    carry_out_removal(global, &status, old.find(&status)?, Some(with.find(&status)?), options).await
+    let (node, replacement) = (old.find(&status)?, with.find(&status)?);
+    let certificate = certificate.unless_shared(&status, node);
+    carry_out_removal(global, &status, node, Some(replacement), certificate, options.wait_options).await
 }
 
 async fn carry_out_removal(
@@ -215,9 +210,9 @@ async fn carry_out_removal(
     status: &StatusView,
     node: &NodeView,
     replacement: Option<&NodeView>,
-    options: RemovalOptions,
+    certificate: NodeCertificate,
+    wait_options: WaitOptions,
 ) -> Outcome {
-    let RemovalOptions { revoke_cert, consent, wait_options } = options;
     // Prefer the other nodes as endpoints, because this one stops when the removal completes.
     let global = connect::prefer_other_nodes(global, status, node);
     let replacement = replacement.map(|replacement| NodeId(replacement.id));
@@ -232,7 +227,7 @@ async fn carry_out_removal(
     let outcome = wait_options.wait(&global, |status| tracker.progress(status)).await?;
     let (code, is_gone) = (outcome.code(), outcome == WaitOutcome::Done);
     show(global.output, &removal_outcome(status, node, outcome))?;
-    NodeCertificate::of(status, node).offer(&global, is_gone, revoke_cert, consent).await?;
+    certificate.finish(&global, is_gone).await?;
     Ok(code)
 }
 

@@ -1,17 +1,16 @@
-//! `quorate cert revoke` and `cert revoked`, and the revocation that `node remove` offers.
+//! `quorate cert revoke` and `cert revoked`.
 
 use std::path::Path;
 
-use quorate_client::admin::{CertificateRevocation, KeyFingerprint};
+use quorate_client::admin::CertificateRevocation;
 use quorate_core::Stamp;
 
 use crate::connect;
-use crate::consent::Consent;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
-use crate::output::{note, show};
+use crate::output::show;
 use crate::views::cert::{RevokedListView, RevokedView};
-use crate::views::cluster::{NodeView, StatusView};
+use crate::views::cluster::StatusView;
 use crate::views::security::SecurityView;
 
 /// Revokes `certificate`: a file, the name of one in `dir`, or a fingerprint.
@@ -32,7 +31,7 @@ pub(super) async fn list(global: &Global) -> Outcome {
 }
 
 /// Returns the revocation of `certificate`, and the issuers in its chain if it is a file.
-fn identify(certificate: &str, dir: &Path) -> Result<(CertificateRevocation, Vec<String>), Failure> {
+pub(super) fn identify(certificate: &str, dir: &Path) -> Result<(CertificateRevocation, Vec<String>), Failure> {
     if let Ok(fingerprint) = certificate.parse() {
         return Ok((CertificateRevocation::new(fingerprint, ""), Vec::new()));
     }
@@ -62,7 +61,7 @@ fn identify(certificate: &str, dir: &Path) -> Result<(CertificateRevocation, Vec
 }
 
 /// Fails if the nodes list their CAs, and know none of `issuers`: the file then belongs to another cluster.
-fn ensure_trusted(status: &StatusView, issuers: &[String]) -> Result<(), Failure> {
+pub(super) fn ensure_trusted(status: &StatusView, issuers: &[String]) -> Result<(), Failure> {
     let mut nodes = status.nodes.iter().filter_map(|node| node.security.as_ref()).peekable();
     let may_trust = |node: &SecurityView| {
         node.trusted_cas.is_empty() || node.trusted_cas.iter().chain(&node.issuers).any(|ca| issuers.contains(ca))
@@ -78,87 +77,6 @@ fn ensure_trusted(status: &StatusView, issuers: &[String]) -> Result<(), Failure
             issuers[0], status.name
         ),
     ))
-}
-
-/// The certificate of a node that is about to be removed.
-#[derive(Debug, PartialEq)]
-pub(super) enum NodeCertificate {
-    /// The cluster has no certificates.
-    None,
-    Own(CertificateRevocation),
-    /// The certificate cannot be revoked along with the removal, for this reason, which includes the remedy.
-    Unavailable(String),
-}
-
-impl NodeCertificate {
-    pub(super) fn of(status: &StatusView, node: &NodeView) -> NodeCertificate {
-        let key = |node: &NodeView| node.security.as_ref()?.certificate_fingerprint.as_ref()?.parse().ok();
-        let Some((own, security)): Option<(KeyFingerprint, _)> = key(node).zip(node.security.as_ref()) else {
-            if status.nodes.iter().all(|node| node.security.is_none()) {
-                return NodeCertificate::None;
-            }
-            return NodeCertificate::Unavailable(format!(
-                "n{} {}, so its certificate is unknown; revoke it with `quorate cert revoke FILE`",
-                node.id,
-                if node.reachable { "runs an earlier release" } else { "is unreachable" }
-            ));
-        };
-        if let Some(other) = status.nodes.iter().find(|other| other.id != node.id && key(other) == Some(own)) {
-            return NodeCertificate::Unavailable(format!(
-                "n{} shares its certificate with n{}; give the remaining nodes one with a new key, then run `quorate \
-                 cert revoke {own}`",
-                node.id, other.id
-            ));
-        }
-        let mut revocation = CertificateRevocation::new(own, node.name());
-        revocation.expires = Some(Stamp(security.certificate_expiry_us));
-        NodeCertificate::Own(revocation)
-    }
-
-    /// Fails unless the certificate can be revoked after the removal.
-    pub(super) async fn ensure_revocable(&self, global: &Global) -> Result<(), Failure> {
-        match self {
-            NodeCertificate::None => Err(Failure::usage("the nodes have no certificates; leave out --revoke-cert")),
-            NodeCertificate::Unavailable(why) => {
-                Err(Failure::usage(format!("nothing was removed; leave out --revoke-cert: {why}")))
-            }
-            // This fails as the revocation would if the cluster version is too low.
-            NodeCertificate::Own(_) => Ok(connect::admin(global)?.cert_list_revoked().await.map(drop)?),
-        }
-    }
-
-    /// Revokes the certificate if the node `is_gone` and the operator has asked for that or now agrees. Otherwise says
-    /// how to revoke it.
-    pub(super) async fn offer(
-        self,
-        global: &Global,
-        is_gone: bool,
-        is_requested: bool,
-        consent: Consent,
-    ) -> Result<(), Failure> {
-        const RISK: &str = "the removed node's certificate keeps all rights in the cluster";
-        let revocation = match self {
-            NodeCertificate::None => return Ok(()),
-            NodeCertificate::Unavailable(why) => {
-                note(&format!("quorate: {RISK}: {why}"));
-                return Ok(());
-            }
-            NodeCertificate::Own(revocation) => revocation,
-        };
-        let command = format!("`quorate cert revoke {}`", revocation.fingerprint);
-        if !(is_gone && (is_requested || consent.offer(&format!("{RISK}; revoke it?")))) {
-            note(&format!("quorate: {RISK}; once the node has left, revoke it with {command}"));
-            return Ok(());
-        }
-        let revoked = connect::admin(global)?.cert_revoke(revocation).await.map_err(|error| {
-            let failure = Failure::from(error);
-            let message =
-                format!("{}\nthe node is removed, but its certificate is not revoked; run {command}", failure.message);
-            Failure { message, ..failure }
-        })?;
-        note(&format!("quorate: {}", RevokedView::from(revoked).summary()));
-        Ok(())
-    }
 }
 
 #[cfg(test)]
@@ -191,27 +109,5 @@ mod tests {
         };
         assert_eq!([trusting(issuers.clone()), trusting(Vec::new())], [Ok(()), Ok(())]);
         assert!(trusting(vec!["CN=Other".into()]).unwrap_err().message.contains("not a CA of cluster"));
-    }
-
-    #[test]
-    fn only_a_known_certificate_of_one_node_is_offered() {
-        let mut four = status(4, &[&[1, 2, 3]]);
-        let of = |status: &v1::ClusterStatusResponse, at: usize| {
-            let status = view(status.clone());
-            NodeCertificate::of(&status, &status.nodes[at])
-        };
-        assert_eq!(of(&four, 0), NodeCertificate::None);
-        four.nodes.sort_by_key(|node| node.id);
-        for (node, key) in four.nodes.iter_mut().zip([7, 7, 9]) {
-            let (mode, certificate_fingerprint) = (v1::security_status::Mode::Required.into(), vec![key; 32].into());
-            node.security = Some(v1::SecurityStatus { mode, certificate_fingerprint, ..Default::default() });
-        }
-        assert!(
-            matches!(of(&four, 0), NodeCertificate::Unavailable(why) if why.contains("shares its certificate with n2"))
-        );
-        assert!(matches!(of(&four, 2), NodeCertificate::Own(own) if own.fingerprint.as_bytes() == [9; 32]));
-        assert!(
-            matches!(of(&four, 3), NodeCertificate::Unavailable(why) if why.contains("so its certificate is unknown"))
-        );
     }
 }

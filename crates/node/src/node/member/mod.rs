@@ -8,8 +8,7 @@
 //!
 //! `replicas` starts and stops shard replicas, `children` prepares those that a split creates, `recovery` repairs those
 //! that lost state, `leadership` changes leaders and voters, `fitness` probes the peers, `disk_probe` the disk,
-//! `scrub` removes erased keys from it, and `health` reports status and
-//! warnings.
+//! `scrub` removes erased keys from it, and `health` reports status and warnings.
 //!
 //! Invariant: the failure of any component fails the whole node. A node that kept running without one of its groups
 //! would serve stale state.

@@ -58,7 +58,7 @@ async fn revoked_certificate_is_refused_by_every_node_and_after_a_restart() {
 
     healthy(&admin).await;
     let removed = member(&admin, &cluster, 3).await;
-    succeeds(&cluster, None, &format!("node remove {removed} --yes --revoke-cert"));
+    succeeds(&cluster, None, &format!("node remove {removed} --yes"));
     assert!(is_revoked(&caller(&cluster, 1, "n4", "node")).await);
 
     // A member whose key is stolen is cut off, and comes back with a new one.
@@ -85,6 +85,21 @@ async fn revoked_certificate_is_refused_by_every_node_and_after_a_restart() {
     assert!(is_revoked(&caller(&cluster, 2, "shop", "client")).await);
     (0..3).for_each(|node| cluster.kill(node));
     assert_eq!(revoked_names(&restored(1, &file).admin()).await, names);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removal_of_a_dead_node_needs_its_certificate_and_revokes_it() {
+    let mut cluster = Cluster::planned(4).with_tls().with_flags(&["--auto-split=false"]).started();
+    let admin = cluster.init(Some(1)).await;
+    healthy(&admin).await;
+    let (dead, dir) = (member(&admin, &cluster, 3).await, cluster.pki().dir().display().to_string());
+    cluster.kill(3);
+    let refused = quorate(&cluster, None, &format!("node remove {dead} --yes"));
+    assert!(refused.code == 2 && refused.stderr.contains("--cert FILE"), "{refused:?}");
+    let remove = || quorate(&cluster, None, &format!("node remove {dead} --yes --cert {dir}/n4.crt"));
+    until("the node is removed", || async { (remove().code == 0).then_some(()) }).await;
+    let thief = Caller { address: cluster.endpoints().remove(0), tls: cluster.pki().tls("n4", "node"), token: None };
+    assert!(is_revoked(&thief).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
