@@ -62,12 +62,16 @@ class Pipeline:
 
     def expect_refusal(self, *arguments: str, saying: str) -> None:
         """Expects that an upgrade fails with this reason, and changes neither the nodes nor the policies."""
-        versions = ("get", "statefulset/quorate", "configmap/quorate-policies", "--output=jsonpath={..spec}{..data}")
-        before = self.site.kubectl(*versions)
+
+        def contents() -> tuple[Json, Json]:
+            nodes, policies = self.site.get("statefulset/quorate"), self.site.get("configmap/quorate-policies")
+            return nodes["spec"], policies["data"]
+
+        before = contents()
         done = self.site.try_helm(*self.upgrade_command(*arguments))
         expect(done.returncode != 0, f"{arguments} is not refused")
         expect(saying in done.stdout + done.stderr, f"the refusal lacks {saying!r}: {done.stdout}{done.stderr}")
-        expect(self.site.kubectl(*versions) == before, f"the refusal of {arguments} has changed the release")
+        expect(contents() == before, f"the refusal of {arguments} has changed the release")
         self.expect_status("failed")
 
     def sync(self, phase: str, *settings: str) -> None:
