@@ -13,19 +13,23 @@ use crate::caps;
 
 pub(super) type Value<'a> = Spanned<DeValue<'a>>;
 
-/// The mistakes and warnings found so far in one file.
+/// The mistakes found so far in one file.
 pub(super) struct Document {
     file: String,
     lines: Lines,
     problems: Diagnostics<Problem>,
-    warnings: Diagnostics<Problem>,
+    has_mistakes: bool,
 }
 
 impl Document {
     /// Parses `text`. The table is `None` if the syntax is invalid.
     pub(super) fn parse<'a>(text: &'a str, file: &str) -> (Document, Option<DeTable<'a>>) {
-        let (problems, warnings) = Default::default();
-        let mut document = Document { file: file.to_owned(), lines: Lines::of(text), problems, warnings };
+        let mut document = Document {
+            file: file.to_owned(),
+            lines: Lines::of(text),
+            problems: Diagnostics::default(),
+            has_mistakes: false,
+        };
         let (table, errors) = bounded_toml::parse(text);
         let mut reported = 0;
         for (at, message) in &errors {
@@ -44,30 +48,22 @@ impl Document {
 
     /// Records a mistake at byte offset `at`.
     pub(super) fn add(&mut self, at: usize, message: impl Display) {
-        let problem = self.problem(at, message);
-        self.problems.add(problem);
-    }
-
-    /// Records a warning at byte offset `at`.
-    pub(super) fn warn(&mut self, at: usize, message: impl Display) {
-        let warning = self.problem(at, message);
-        self.warnings.add(warning);
-    }
-
-    fn problem(&self, at: usize, message: impl Display) -> Problem {
         let message = escape::line(&message.to_string()).chars().take(caps::PATTERN_BYTES).collect();
-        Problem { file: self.file.clone(), line: self.line(at), message }
+        self.problems.add(Problem { file: self.file.clone(), line: self.line(at), message });
+        self.has_mistakes = true;
     }
 
-    /// Returns the mistakes and the warnings, each sorted by line.
-    pub(super) fn finish(self) -> [Vec<Problem>; 2] {
-        [(self.problems, "errors"), (self.warnings, "warnings")].map(|(found, noun)| {
-            let summary = |first: Problem, more| Problem { message: format!("and {more} more {noun}"), ..first };
-            let mut problems = found.finish(summary);
-            let listed = problems.len().min(quorate_core::caps::REPORTED_ERRORS);
-            problems[..listed].sort_by_key(|problem| problem.line);
-            problems
-        })
+    pub(super) fn has_mistakes(&self) -> bool {
+        self.has_mistakes
+    }
+
+    /// Returns the mistakes, sorted by line.
+    pub(super) fn finish(self) -> Vec<Problem> {
+        let summary = |first: Problem, more| Problem { message: format!("and {more} more errors"), ..first };
+        let mut problems = self.problems.finish(summary);
+        let listed = problems.len().min(quorate_core::caps::REPORTED_ERRORS);
+        problems[..listed].sort_by_key(|problem| problem.line);
+        problems
     }
 
     /// Reports the fields of `table` that are not in `known`.
@@ -78,7 +74,7 @@ impl Document {
         }
     }
 
-    /// Parses one string, and warns if it is unlikely to match.
+    /// Parses one string, and refuses one that would not match as its author meant.
     pub(super) fn string<T, E: Display>(
         &mut self,
         name: &str,
@@ -87,12 +83,10 @@ impl Document {
     ) -> Option<T> {
         let problem = match value.get_ref().as_str() {
             Some(text) if text.len() <= caps::PATTERN_BYTES => match parse(text) {
-                Ok(parsed) => {
-                    if let Some(doubt) = lint::value(name, text) {
-                        self.warn(value.span().start, format_args!("{name}: {text:?} {doubt}"));
-                    }
-                    return Some(parsed);
-                }
+                Ok(parsed) => match lint::value(name, text) {
+                    None => return Some(parsed),
+                    Some(mistake) => format!("{name}: {text:?} {mistake}"),
+                },
                 Err(why) => format!("{name}: {why}"),
             },
             Some(_) => format!("{name} is longer than {} bytes", caps::PATTERN_BYTES),

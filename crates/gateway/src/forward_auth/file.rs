@@ -31,6 +31,8 @@ const FILE_FIELDS: [&str; 5] = ["trusted_proxies", "trusted_headers", "ipv6_pref
 const CONDITION_FIELDS: [&str; 5] = ["host", "path", "method", "header", "address"];
 const LIMIT_FIELDS: [&str; 6] = ["policy", "key", "fallback_key", "missing_key", "cost", "leave"];
 const LOOPBACK: [&str; 2] = ["127.0.0.0/8", "::1"];
+/// Traefik waits 30 s for an answer, and nginx 60 s. A longer delay would fail a request that has been charged.
+const DEFAULT_MAX_DELAY: Duration = Duration::from_secs(25);
 
 /// A string that does not have the form that its field needs.
 #[derive(Debug, thiserror::Error)]
@@ -44,9 +46,8 @@ pub(crate) fn parse(bytes: &[u8], path: &Path) -> Result<Rules, Error> {
         .map_err(|why| Error::Rules(vec![Problem { file: file.clone(), line: why.line, message: why.to_string() }]))?;
     let (mut document, table) = Document::parse(text, &file);
     let rules = table.map(|table| read(&mut document, &table));
-    let [problems, warnings] = document.finish();
-    let rules = rules.filter(|_| problems.is_empty()).ok_or(Error::Rules(problems))?;
-    Ok(Rules { warnings, ..rules })
+    let problems = document.finish();
+    rules.filter(|_| problems.is_empty()).ok_or(Error::Rules(problems))
 }
 
 fn read(document: &mut Document, table: &DeTable<'_>) -> Rules {
@@ -65,7 +66,7 @@ fn read(document: &mut Document, table: &DeTable<'_>) -> Rules {
     };
     let trusted_headers = document.strings("trusted_headers", table.get("trusted_headers"), caps::LIST_ENTRIES, header);
     let max_delay = table.get("max_delay").and_then(|value| document.string("max_delay", value, Micros::parse));
-    let max_delay = max_delay.map(|delay| Duration::from_micros(delay.0.unsigned_abs()));
+    let max_delay = max_delay.map_or(DEFAULT_MAX_DELAY, |delay| Duration::from_micros(delay.0.unsigned_abs()));
 
     let listed = table.get("rule");
     let tables = listed.and_then(|value| value.get_ref().as_array()).map_or(&[][..], |tables| &tables[..]);
@@ -79,12 +80,18 @@ fn read(document: &mut Document, table: &DeTable<'_>) -> Rules {
     let (starts, rules): (Vec<usize>, Vec<Rule>) =
         tables.iter().take(caps::RULES).filter_map(|value| Some((value.span().start, reader.rule(value)?))).unzip();
     let Reader { document, client_ip, needs, policy_lines, .. } = reader;
-    for (at, earlier) in lint::hidden(&rules) {
-        let line = document.line(starts[earlier]);
-        let warning = format!("the rule can never apply: that on line {line} has `last = true` and all its requests");
-        document.warn(starts[at], warning);
+    // A rule that has lost an invalid condition would seem to hide others.
+    if !document.has_mistakes() {
+        for (at, earlier) in lint::hidden(&rules) {
+            let line = document.line(starts[earlier]);
+            let problem = format_args!(
+                "the rule can never apply: that on line {line} has `last = true` and all its requests; move this one \
+                 above it, or remove it"
+            );
+            document.add(starts[at], problem);
+        }
     }
-    Rules { trusted_proxies, client_ip, needs, max_delay, rules, policy_lines, warnings: Vec::new() }
+    Rules { trusted_proxies, client_ip, needs, max_delay, rules, policy_lines }
 }
 
 /// Reads the rules of a file in order.

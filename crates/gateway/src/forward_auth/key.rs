@@ -1,12 +1,16 @@
 //! A rule's key, assembled from the client crate's identities. They escape and bound the text of callers.
 //! Only a header that the proxy sets may be a key without escaping.
 
-use std::sync::Arc;
-
 use http::HeaderName;
 use quorate_client::identity::{ApiKey, ClientIp, Everyone, FromExtension, Header, Identify, IdentityError, Parts};
 
-use super::target::Target;
+/// The reading of a request under which a rule has matched. A key finds it among the request's extensions.
+#[derive(Clone)]
+pub(super) struct Matched {
+    pub(super) host: String,
+    pub(super) method: String,
+    pub(super) path: String,
+}
 
 /// An identity of any type.
 pub(super) struct Key(Box<dyn Identify>);
@@ -37,9 +41,9 @@ impl Key {
             ("plain-header", Some(_)) => return Err(BadKey::NotWhole),
             ("api-key", Some(name)) => Key::new(ApiKey::header(name)?),
             ("bearer", None) => Key::new(ApiKey::bearer()),
-            ("host", None) => Key::of_target(|target| Some(target.host.clone())),
-            ("path", None) => Key::of_target(|target| target.path.normalized.first().cloned()),
-            ("method", None) => Key::of_target(|target| Some(target.method.clone())),
+            ("host", None) => Key::of_match(|matched| &matched.host),
+            ("path", None) => Key::of_match(|matched| &matched.path),
+            ("method", None) => Key::of_match(|matched| &matched.method),
             ("everyone", None) => Key::new(Everyone),
             _ => return Err(BadKey::Unknown(text.to_owned())),
         })
@@ -59,8 +63,8 @@ impl Key {
         Key(Box::new(identity))
     }
 
-    fn of_target(part: fn(&Target) -> Option<String>) -> Key {
-        Key::new(FromExtension::new(move |target: &Arc<Target>| part(target)))
+    fn of_match(part: fn(&Matched) -> &String) -> Key {
+        Key::new(FromExtension::new(move |matched: &Matched| Some(part(matched).clone())))
     }
 
     /// Joins parts into one key, as a tuple of identities does. Returns `None` if there are none.

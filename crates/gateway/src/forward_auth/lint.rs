@@ -1,18 +1,15 @@
-//! Finds rules that load, but that no request matches as their author meant.
+//! Finds rules that are well formed, but that no request would match as their author meant. A file with one is refused.
 
 use std::net::Ipv6Addr;
 
+use super::method;
 use super::rules::{PathPattern, Rule};
 use crate::caps;
 
-/// The methods of HTTP, WebDAV and its common extensions, and those of caches.
-const METHODS: &str = "GET HEAD POST PUT DELETE CONNECT OPTIONS TRACE PATCH QUERY PROPFIND PROPPATCH MKCOL COPY MOVE \
-                       LOCK UNLOCK REPORT SEARCH MKCALENDAR ACL LINK UNLINK PURGE BAN";
-
-/// Returns the warning about one value of a rule's `field`, if there is one. It continues a sentence about the value.
+/// Returns the mistake in one value of a rule's `field`, if there is one. It continues a sentence about the value.
 pub(super) fn value(field: &str, text: &str) -> Option<&'static str> {
     match field {
-        "method" if !METHODS.split(' ').any(|known| known.eq_ignore_ascii_case(text)) => {
+        "method" if method::known(text.as_bytes()).is_none() => {
             Some("is no known method; write one such as POST, or omit the field to match all")
         }
         "host" => host(text),
@@ -38,13 +35,15 @@ fn path(text: &str) -> Option<&'static str> {
     if text.contains(",/") || text.contains(" /") {
         Some("is one path; for several, write a list such as [\"/a\", \"/b\"]")
     } else if any_segment(|segment| segment.trim() != segment) || text.contains(char::is_control) {
-        Some("has a stray space or control character, which a request's path would need too")
+        Some(
+            "has a stray space or control character, which a request's path would need too; if it does, percent-encode it",
+        )
     } else if any_segment(|segment| segment.starts_with([':', '<', '['])) {
-        Some("is compared as text; write * in place of a parameter")
+        Some("is compared as text; write * in place of a parameter, or percent-encode the character that you mean")
     } else if text.contains(['^', '|', '\\']) || text.ends_with('$') || text.contains("(.") || text.contains(".+") {
-        Some("is no regular expression; only * is special")
+        Some("is no regular expression; only * is special. To match ^, $ or the like as text, percent-encode it")
     } else if text.ends_with("/.*") {
-        Some("matches only names that start with a dot; for any text, write * alone")
+        Some("matches only names that start with a dot; for any text, write * alone, and for those names %2E*")
     } else {
         None
     }

@@ -7,6 +7,7 @@ mod document;
 mod file;
 mod key;
 mod lint;
+mod method;
 mod path;
 mod rules;
 mod target;
@@ -15,6 +16,7 @@ mod tests;
 mod unlisted;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +41,7 @@ use quorate_http::unserved::{NotServed, Reason};
 pub(crate) use self::file::parse;
 #[cfg(feature = "fuzzing")]
 pub(crate) use self::path::Readings;
-use self::rules::{Found, RuleLimit, Rules};
+use self::rules::{Found, Rules};
 use self::target::{BadHeader, Target};
 use self::unlisted::UnlistedProxies;
 use crate::caps;
@@ -76,7 +78,7 @@ impl ForwardAuth {
         let rules = match path.map(Path::to_owned) {
             Some(path) => Some(
                 reload::follow("rules", vec![path.clone()], move |files| {
-                    load(&files[0], &path).map_err(FileError::contents)
+                    parse(&files[0], &path).map_err(FileError::contents)
                 })
                 .await?,
             ),
@@ -121,15 +123,20 @@ impl ForwardAuth {
         let Some(rules) = self.rules.as_ref().map(|rules| rules.load_full()) else {
             return self.refuse(&Refusal::NoRules, &request);
         };
-        let selected = match select(&rules, &mut request) {
-            Ok(selected) => selected,
+        let target = match read_target(&rules, &request) {
+            Ok(target) => target,
             Err(refusal) => return self.refuse(&refusal, &request),
+        };
+        let selected = match rules.select(&request, &target) {
+            Ok(selected) => selected,
+            Err(header) => return self.refuse(&header.into(), &request),
         };
         self.unlisted.observe(&request, &rules.client_ip);
         // A counter that several rules name is charged once, at the highest of their costs and floors.
         let mut charges: Vec<(&str, String, u64, Floor)> = Vec::new();
-        for rule in selected {
-            match rule.key(&request) {
+        for one in selected {
+            let rule = one.limit;
+            match one.key(&mut request) {
                 Found::Key(key) => match charges.iter_mut().find(|other| other.0 == rule.policy && other.1 == key) {
                     Some((_, _, cost, floor)) => (*cost, *floor) = (rule.cost.max(*cost), rule.floor.max(*floor)),
                     None => charges.push((&rule.policy, key, rule.cost, rule.floor)),
@@ -144,17 +151,13 @@ impl ForwardAuth {
         self.check(&policies, limits, rules.max_delay).await
     }
 
-    async fn check(&self, policies: &[&str], limits: Vec<Limit<'_>>, max_delay: Option<Duration>) -> Response<Bytes> {
+    async fn check(&self, policies: &[&str], limits: Vec<Limit<'_>>, max_delay: Duration) -> Response<Bytes> {
         let mut granted = Response::new(Bytes::new());
         granted.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         if limits.is_empty() {
             return granted;
         }
-        let mut check = self.client.check_all(limits).refund_if_late();
-        if let Some(delay) = max_delay {
-            check = check.max_delay(delay);
-        }
-        let result = check.await;
+        let result = self.client.check_all(limits).refund_if_late().max_delay(max_delay).await;
         let reason = match &result {
             Ok(decision) => decision.degraded.then_some(Reason::Unavailable),
             Err(error) => Some(reason_of(error)),
@@ -192,7 +195,11 @@ impl ForwardAuth {
             tracing::warn!("forward auth refused a request: {refusal}");
         }
         let (status, reason) = match refusal {
-            Refusal::NoRules => (StatusCode::INTERNAL_SERVER_ERROR, Reason::NoRules),
+            Refusal::NoRules if peer(request).is_some_and(|peer| peer.to_canonical().is_loopback()) => {
+                (StatusCode::INTERNAL_SERVER_ERROR, Reason::NoRules)
+            }
+            // Without rules, no other machine is a trusted proxy.
+            Refusal::NoRules => (StatusCode::FORBIDDEN, Reason::NoRules),
             Refusal::Untrusted(_) => (StatusCode::FORBIDDEN, Reason::UntrustedProxy),
             Refusal::Header(BadHeader::Missing(_)) => (StatusCode::BAD_REQUEST, Reason::Invalid),
             // Any visitor of the site can cause the others.
@@ -209,24 +216,17 @@ impl ForwardAuth {
     }
 }
 
-/// Parses a rules file, and logs its warnings.
-fn load(bytes: &[u8], path: &Path) -> Result<Rules, Error> {
-    let rules = parse(bytes, path)?;
-    for warning in &rules.warnings {
-        tracing::warn!("{warning}");
-    }
-    Ok(rules)
+fn peer(request: &Parts) -> Option<IpAddr> {
+    request.extensions.get::<Peer>().map(|peer| peer.0.ip())
 }
 
-/// Returns the limits for the request that a proxy asks about, and adds its [`Target`] to `request` for their keys.
-fn select<'a>(rules: &'a Rules, request: &mut Parts) -> Result<Vec<&'a RuleLimit>, Refusal> {
-    match request.extensions.get::<Peer>().map(|peer| peer.0.ip()) {
+/// Returns the request that a trusted proxy asks about.
+fn read_target(rules: &Rules, request: &Parts) -> Result<Target, Refusal> {
+    match peer(request) {
         Some(peer) if rules.trusts(peer) => {}
         peer => return Err(Refusal::Untrusted(peer.map_or_else(|| "the peer".to_owned(), |peer| peer.to_string()))),
     }
-    let target = Arc::new(Target::read(&request.headers, rules.needs)?);
-    request.extensions.insert(Arc::clone(&target));
-    Ok(rules.select(request, &target)?)
+    Ok(Target::read(&request.headers, rules.needs)?)
 }
 
 /// Adapts an answer to `auth_request`, which turns any rejection but 401 and 403 into a 500, and which closes its

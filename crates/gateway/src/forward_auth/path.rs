@@ -4,6 +4,8 @@
 //! removes. The gateway does not know the server behind the proxy. So it evaluates the rules for every reading, and
 //! charges the limits of all of them: an unusual spelling can add limits, but never avoid one. If `..` meets a
 //! spelling that servers split differently, it could remove any segment, so such a path is refused.
+//!
+//! Some frameworks also serve `/login.json` with the handler of `/login`. So a reading has [`stems`].
 
 use percent_encoding::percent_decode_str;
 
@@ -45,6 +47,18 @@ impl Readings {
         }
         Some(Readings { literal: path.to_owned(), normalized })
     }
+}
+
+/// Returns a normalized `path` without its format suffix. Frameworks cut the last segment at its last dot or its first.
+pub(super) fn stems(path: &str) -> Vec<&str> {
+    let start = path.rfind('/').map_or(0, |at| at + 1);
+    let mut stems = Vec::new();
+    for dot in [path[start..].rfind('.'), path[start..].find('.')].into_iter().flatten() {
+        let stem = path[..start + dot].trim_end_matches('/');
+        stems.push(if stem.is_empty() { "/" } else { stem });
+    }
+    stems.dedup();
+    stems
 }
 
 /// Returns whether `path` may have a `..` segment, and servers disagree about its segments.
@@ -115,6 +129,14 @@ mod tests {
             assert_eq!(normalize(spelling), "/a/b", "{spelling}");
         }
         assert_eq!([normalize(""), normalize("/%"), normalize("/%C3%84%ff")], ["/", "/%", "/ä\u{fffd}"]);
+    }
+
+    #[test]
+    fn stem_lacks_the_suffix_of_the_last_segment() {
+        assert_eq!(stems("/v1.0/a.json"), ["/v1.0/a"]);
+        assert_eq!(stems("/a.tar.gz"), ["/a.tar", "/a"]);
+        assert_eq!([stems("/a."), stems("/a/.json"), stems("/.json")], [["/a"], ["/a"], ["/"]]);
+        assert!(stems("/v1.0/a").is_empty());
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use http::HeaderMap;
 use quorate_http::header::single;
 
+use super::method;
 use super::path::Readings;
 use crate::caps;
 
@@ -23,8 +24,8 @@ pub(super) struct Needs {
 /// The normalized request. A part that no rule needs is empty.
 #[derive(Debug)]
 pub(super) struct Target {
-    /// The method in upper case.
-    pub(super) method: String,
+    /// The [readings](method) of the method, in upper case.
+    pub(super) methods: Vec<String>,
     pub(super) host: String,
     pub(super) path: Readings,
 }
@@ -40,6 +41,8 @@ pub(super) enum BadHeader {
     TooLong(&'static str, usize),
     #[error("the path is ambiguous: it has `..` together with `//`, `\\`, `;`, `#` or an encoded separator or dot")]
     AmbiguousPath,
+    #[error("the request overrides its method with several different ones")]
+    AmbiguousMethod,
 }
 
 impl Target {
@@ -56,7 +59,14 @@ impl Target {
             return Err(BadHeader::TooLong("host", caps::PATTERN_BYTES));
         }
         let path = Readings::of(path).ok_or(BadHeader::AmbiguousPath)?;
-        Ok(Target { method: method.to_ascii_uppercase(), host: normalize_host(&host), path })
+        let methods = if needs.method {
+            let uri = header_text(headers, URI)?.unwrap_or_default();
+            let query = uri.split_once('?').map_or("", |(_, query)| query);
+            method::readings(&method, headers, query).ok_or(BadHeader::AmbiguousMethod)?
+        } else {
+            vec![String::new()]
+        };
+        Ok(Target { methods, host: normalize_host(&host), path })
     }
 }
 

@@ -13,6 +13,7 @@ policy = [
     { name = "site", algorithm = "sliding_log", limit = 1000, window = "1m" },
     { name = "paid", algorithm = "sliding_log", limit = 1000, window = "1m" },
     { name = "trial", algorithm = "sliding_log", limit = 1, window = "1m", mode = "shadow" },
+    { name = "slow", algorithm = "leaky_bucket", queue = 5, rate = "3/m" },
     { name = "paced", algorithm = "leaky_bucket", queue = 5, rate = "1/s" },
 ]"#;
 
@@ -119,6 +120,120 @@ async fn exemption_needs_every_reading_of_the_path() {
 }
 
 #[tokio::test]
+async fn rule_covers_its_path_with_any_format_suffix() {
+    let rules = r#"rule = [
+        { path = ["/health", "/favicon.ico", "/*.css", "/login.js"], last = true },
+        { path = ["/login", "/users/*/keys", "/report.v2"], policy = "paid", last = true },
+        { policy = "site" },
+    ]"#;
+    let gateway = Gateway::new(rules).await;
+    let granted = || ["paid", "site"].map(|policy| gateway.cluster.granted(policy, CLIENT));
+    for (uri, charged) in [
+        ("/login", [1, 0]),
+        ("/login.json", [1, 1]),
+        ("/LOGIN.Xml/?a=b.c", [1, 1]),
+        ("/login%2Ejson", [1, 1]),
+        ("/login.json;v=1", [1, 1]),
+        ("/login.en.html", [1, 1]),
+        ("/login.", [1, 1]),
+        ("/login/.json", [1, 1]),
+        ("/x/../login.json", [1, 1]),
+        ("/users/a.b/keys.json", [1, 1]),
+        ("/report.v2.csv", [1, 1]),
+        // An exemption by wildcard does not hide the rule, and one by name does.
+        ("/login.css", [1, 0]),
+        ("/login.js", [0, 0]),
+        // A suffix neither reaches an exemption nor ends one.
+        ("/health.json", [0, 1]),
+        ("/favicon.ico", [0, 0]),
+        ("/theme.min.css", [0, 0]),
+        ("/login.json/more", [0, 1]),
+        ("/logins.json", [0, 1]),
+    ] {
+        let before = granted();
+        assert_eq!(gateway.ask("/auth", "POST", "example.org", uri).await.status(), 200, "{uri}");
+        let after = granted();
+        assert_eq!([after[0] - before[0], after[1] - before[1]], charged, "{uri}");
+    }
+}
+
+#[tokio::test]
+async fn suffix_or_override_gives_no_fresh_key() {
+    let rules = r#"rule = [
+        { path = "/login", policy = "paid", key = "path" },
+        { path = "/files/*", policy = "paid", key = "path" },
+        { method = "DELETE", policy = "site", key = "method" },
+    ]"#;
+    let gateway = Gateway::new(rules).await;
+    for uri in ["/login", "/login.json", "/login.a1?_method=delete", "/files/a.png"] {
+        assert_eq!(gateway.ask("/auth", "POST", "example.org", uri).await.status(), 200, "{uri}");
+    }
+    let charged = [("paid", "/login"), ("paid", "/files/a.png"), ("paid", "/files/a"), ("site", "DELETE")];
+    assert_eq!(charged.map(|(policy, key)| gateway.cluster.granted(policy, key)), [3, 1, 0, 1]);
+}
+
+#[tokio::test]
+async fn method_override_adds_limits_and_avoids_none() {
+    let rules = r#"rule = [
+        { method = ["GET", "OPTIONS"], last = true },
+        { method = "DELETE", policy = "paid", last = true },
+        { policy = "site" },
+    ]"#;
+    let gateway = Gateway::new(rules).await;
+    let granted = || ["paid", "site"].map(|policy| gateway.cluster.granted(policy, CLIENT));
+    let ask = async |method: &str, query: &str, more: &[(&str, &str)]| {
+        let uri = format!("/a?{query}");
+        let described = [("x-forwarded-for", CLIENT), ("x-forwarded-method", method), ("x-forwarded-uri", &uri)];
+        let before = granted();
+        let status = gateway.status(&[&described[..], more].concat()).await;
+        let after = granted();
+        (status, [after[0] - before[0], after[1] - before[1]])
+    };
+    for name in ["X-HTTP-Method-Override", "X-HTTP-Method", "X-Method-Override", "X_HTTP_Method_Override"] {
+        for value in ["DELETE", " delete ", "DELETE, other", "POST,DELETE"] {
+            assert_eq!(ask("POST", "", &[(name, value)]).await, (200, [1, 1]), "{name}: {value}");
+        }
+        assert_eq!(ask("POST", "", &[(name, ""), (name, "DELETE")]).await, (200, [1, 1]), "{name}");
+        assert_eq!(ask("POST", "", &[(name, "GET")]).await, (200, [0, 1]), "{name} reaches no exemption");
+    }
+    for query in [
+        "_method=DELETE",
+        "a=?&_method=delete&b",
+        "a=1;_method=DELETE",
+        "%5Fmethod=%44ELETE",
+        "_METHOD=DELETE",
+        "+.method=DELETE",
+        "_method[]=DELETE",
+        "_method=x&_method=DELETE",
+    ] {
+        assert_eq!(ask("POST", query, &[]).await, (200, [1, 1]), "{query}");
+    }
+    for query in ["", "method=DELETE", "payment_method=DELETE", "a=_method=DELETE", "_method=getUser", "_method=GET"] {
+        assert_eq!(ask("POST", query, &[]).await, (200, [0, 1]), "{query}");
+    }
+    assert_eq!(ask("GET", "_method=DELETE", &[]).await, (200, [1, 0]));
+    assert_eq!(ask("DELETE", "_method=GET", &[]).await, (200, [1, 0]));
+    assert_eq!(ask("OPTIONS", "_method=DELETE", &[]).await, (200, [0, 0]), "a preflight is not the request");
+    assert_eq!(ask("POST", "_method=PUT", &[("x-http-method", "DELETE")]).await, (400, [0, 0]));
+}
+
+#[tokio::test]
+async fn other_machines_get_403_unless_they_are_listed() {
+    let mut gateway = Gateway::new(r#"rule = [{ policy = "site" }]"#).await;
+    let statuses = async |gateway: &Gateway| {
+        let mut statuses = Vec::new();
+        for peer in ["127.0.0.1", "::1", "10.0.0.1", CLIENT] {
+            statuses.push(gateway.send("/auth", peer, &[("x-forwarded-for", "127.0.0.1")]).await.status().as_u16());
+        }
+        statuses
+    };
+    assert_eq!(statuses(&gateway).await, [200, 200, 403, 403]);
+    let client = gateway.cluster.connect().await.unwrap();
+    gateway.routes = ForwardAuth::new(None, client, Responder::new([])).await.unwrap().routes();
+    assert_eq!(statuses(&gateway).await, [500, 500, 403, 403]);
+}
+
+#[tokio::test]
 async fn dot_segments_that_servers_resolve_differently_are_refused() {
     let gateway = Gateway::new(SITE).await;
     let uris = [
@@ -199,8 +314,19 @@ async fn request_that_would_wait_beyond_max_delay_is_denied() {
     assert_eq!([gateway.status(&[]).await, gateway.status(&[]).await], [200, 429]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn default_delay_ends_before_a_proxy_gives_up() {
+    let gateway = Gateway::new("rule = [{ policy = 'slow' }]").await;
+    assert_eq!(gateway.status(&[]).await, 200);
+    // Their turns are in 20 s and 40 s.
+    let mut statuses = <[u16; 2]>::from(tokio::join!(gateway.status(&[]), gateway.status(&[])));
+    statuses.sort_unstable();
+    assert_eq!(statuses, [200, 429]);
+    assert_eq!(gateway.cluster.granted("slow", "127.0.0.1"), 2);
+}
+
 fn mistakes(text: &[u8]) -> Vec<String> {
-    let error = parse(text, Path::new("rules.toml")).err().unwrap();
+    let Err(error) = parse(text, Path::new("rules.toml")) else { return Vec::new() };
     error.to_string().lines().map(str::to_owned).collect()
 }
 
@@ -246,13 +372,9 @@ fn file_without_usable_rules_is_refused() {
     }
 }
 
-fn warnings(text: &str) -> Vec<String> {
-    parse(text.as_bytes(), Path::new("rules.toml")).unwrap().warnings.iter().map(ToString::to_string).collect()
-}
-
 #[test]
-fn value_that_never_matches_loads_with_a_warning() {
-    let of = |condition| warnings(&format!("trusted_headers = 'x'\n[[rule]]\npolicy = 'a'\n{condition}"));
+fn value_that_never_matches_is_refused() {
+    let of = |condition| mistakes(format!("trusted_headers = 'x'\n[[rule]]\npolicy = 'a'\n{condition}").as_bytes());
     for (condition, expected) in [
         ("method = 'PSOT'", "method: \"PSOT\" is no known method"),
         ("method = ['get', 'POST.']", "method: \"POST.\" is no known method"),
@@ -275,21 +397,32 @@ fn value_that_never_matches_loads_with_a_warning() {
     }
 }
 
+#[tokio::test]
+async fn percent_encoding_names_a_character_that_would_be_refused() {
+    let gateway = Gateway::new("rule = [{ path = ['/%3Apage', '/cost%24', '/git/%2E*'], policy = 'site' }]").await;
+    for uri in ["/:page", "/cost$", "/git/.config", "/page", "/git/config"] {
+        assert_eq!(gateway.ask("/auth", "GET", "example.org", uri).await.status(), 200);
+    }
+    assert_eq!(gateway.cluster.granted("site", CLIENT), 3);
+}
+
 #[test]
-fn rule_that_an_earlier_one_hides_loads_with_a_warning() {
-    let of =
-        |first, second| warnings(&format!("rule = [\n{{ {first}, last = true }},\n{{ {second}, policy = 'a' }},\n]"));
+fn rule_that_an_earlier_one_hides_is_refused() {
+    let of = |first, second| {
+        mistakes(format!("rule = [\n{{ {first}, last = true }},\n{{ {second}, policy = 'a' }},\n]").as_bytes())
+    };
     for (first, second) in [
         ("path = '/api/*'", "path = ['/api/a', '/api/*/b'], method = 'POST'"),
         ("host = '*.example.org'", "host = 'API.example.org'"),
         ("method = 'GET'", "method = 'head'"),
         ("address = '10.0.0.0/8'", "address = '10.1.0.0/16'"),
     ] {
-        let expected = "rules.toml:3: the rule can never apply: that on line 2 has `last = true` and all its requests";
+        let expected = "rules.toml:3: the rule can never apply: that on line 2 has `last = true` and all its requests; \
+                        move this one above it, or remove it";
         assert_eq!(of(first, second), [expected], "{second}");
         assert!(of(second, first).is_empty(), "{second}");
     }
-    assert!(warnings(SITE).is_empty());
+    assert_eq!(of("method = 'PSOT'", "method = 'GET'").len(), 1, "an invalid condition hides nothing");
 }
 
 #[tokio::test]
