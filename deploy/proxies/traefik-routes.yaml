@@ -2,7 +2,7 @@
 
 http:
   middlewares:
-    # List this before any middleware that changes the path.
+    # The entry point applies this. A router that listed it too would charge each request twice.
     quorate:
       chain:
         middlewares:
@@ -31,7 +31,6 @@ http:
   routers:
     application:
       rule: PathPrefix(`/`)
-      middlewares: [quorate]
       service: application
 
   services:

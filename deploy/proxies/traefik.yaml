@@ -9,6 +9,9 @@ global:
 entryPoints:
   web:
     address: 127.0.0.1:8000
+    # The limiter covers every router of this entry point, and runs before a router's own middlewares, such as a sign-in.
+    http:
+      middlewares: [quorate@file]
     # Behind a load balancer, list its addresses here and in rules.toml. It must overwrite X-Forwarded-Host.
     #forwardedHeaders: {trustedIPs: ["10.0.0.10"]}
 

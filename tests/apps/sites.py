@@ -146,6 +146,8 @@ class Site:
             "127.0.0.1:8080": f"{HOST}:{self.cluster.http_ports[-1]}",
             "127.0.0.1:3000": upstream,
             "https://app.example": ORIGIN,
+            "listen 127.0.0.2:8000": f"listen 127.0.0.2:{port}",
+            "server 127.0.0.2:8000": f"server 127.0.0.2:{port}",
             "upstream quorate": f"{application}\nupstream quorate",
         }
         directory.mkdir()

@@ -11,23 +11,34 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from deployment import COMMANDS, LOAD_BALANCER, TIMEOUT_SECONDS, Answer, Deployment, Failure, send, wait_for_status
+import sites
+from deployment import (
+    API_LIMIT,
+    API_WINDOW_SECONDS,
+    COMMANDS,
+    LOAD_BALANCER,
+    LOGIN_LIMIT,
+    LOGIN_WINDOW_SECONDS,
+    TIMEOUT_SECONDS,
+    Answer,
+    Deployment,
+    Failure,
+    expect,
+    send,
+    wait_for_status,
+)
 
-# As in deploy/proxies/policies.toml.
-API_LIMIT, API_WINDOW_SECONDS = 60, 3600
-LOGIN_LIMIT, LOGIN_WINDOW_SECONDS = 5, 900
+# Envoy's tests import this.
+__all__ = ["expect"]
 
 # As in the proxies' optional settings.
 ORIGIN = "https://app.example"
 EXPOSED = "Retry-After,X-RateLimit-Limit,X-RateLimit-Remaining,X-RateLimit-Reset"
 
+OVERRIDE = {"X-HTTP-Method-Override": "DELETE"}
+
 EXCESS = 10
 CALLERS = 16
-
-
-def expect(what: str, found: object, expected: object) -> None:
-    if found != expected:
-        raise Failure(f"{what}: found {found}, expected {expected}")
 
 
 def expect_denial(what: str, answer: Answer, window_seconds: int) -> None:
@@ -127,6 +138,26 @@ def rewrite_does_not_hide_the_path(deployment: Deployment) -> None:
     expect("logins", statuses, [200] * LOGIN_LIMIT + [429])
 
 
+def format_suffix_and_method_override_are_limited(deployment: Deployment) -> None:
+    port = deployment.proxy_ports[0]
+    cases: list[tuple[str, str, str, list[tuple[str, dict[str, str]]]]] = [
+        ("127.9.9.6", "POST", "/login", [("/login.json", {}), ("/login.xml/", {})]),
+        ("127.9.9.7", "DELETE", "/projects/1", [("/projects/1?_method=delete", {}), ("/projects/1", OVERRIDE)]),
+    ]
+    for source, method, path, spellings in cases:
+        statuses = [send(port, method, path, source=source).status for _ in range(LOGIN_LIMIT)]
+        expect(f"{method} {path}", statuses, [200] * LOGIN_LIMIT)
+        for spelling, headers in spellings:
+            denied = send(port, "POST", spelling, headers, source=source)
+            expect_denial(f"POST {spelling} with {headers}", denied, LOGIN_WINDOW_SECONDS)
+        expect("a plain POST", send(port, "POST", "/projects/1", source=source).status, 200)
+
+
+def only_a_denial_forbids_caching(deployment: Deployment) -> None:
+    answers = [send(deployment.proxy_ports[0], "POST", "/login", source="127.9.9.8") for _ in range(LOGIN_LIMIT + 1)]
+    expect("Cache-Control", [answer.cache_control for answer in answers], [None] * LOGIN_LIMIT + ["no-store"])
+
+
 def large_upload_passes(deployment: Deployment) -> None:
     expect("an upload of 3 MB", send(deployment.proxy_ports[1], "POST", "/upload", body=bytes(3_000_000)).status, 200)
 
@@ -191,10 +222,15 @@ FORWARD_AUTH_STEPS = [
     web_page_can_read_a_denial,
     long_delay_is_a_denial,
     rewrite_does_not_hide_the_path,
+    format_suffix_and_method_override_are_limited,
+    only_a_denial_forbids_caching,
     odd_queries_pass,
     odd_headers_pass_or_are_the_callers_error,
     large_upload_passes,
 ]
+
+# Each of these concerns one proxy.
+SITE_STEPS = [step for steps in sites.STEPS.values() for step in steps]
 
 # Each step continues with the state that the previous one has left.
 STEPS = [
@@ -203,6 +239,7 @@ STEPS = [
     callers_cannot_evade_a_limit,
     callers_behind_a_load_balancer_have_their_own_limits,
     *FORWARD_AUTH_STEPS,
+    *SITE_STEPS,
     limit_stays_exact_while_a_leader_is_killed,
     proxy_rejects_once_its_gateway_has_stopped,
 ]
@@ -217,7 +254,9 @@ def check(proxy: str, binaries: Path, port: int) -> bool:
         for step in STEPS:
             if proxy == "envoy" and step in FORWARD_AUTH_STEPS:
                 continue
-            name, start = f"{proxy}: {step.__name__.replace('_', ' ')}", time.monotonic()
+            if step in SITE_STEPS and step not in sites.STEPS.get(proxy, []):
+                continue
+            name, start = f"{proxy}: {step.__name__.removeprefix(f'{proxy}_').replace('_', ' ')}", time.monotonic()
             try:
                 step(deployment)
             except (Failure, OSError) as error:
@@ -231,7 +270,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binaries", type=Path, help="the directory of quorated, quorate and quorate-gateway")
     parser.add_argument("proxies", nargs="+", choices=COMMANDS)
-    parser.add_argument("--port", type=int, default=24000, help="the first of twelve free ports (24000)")
+    parser.add_argument("--port", type=int, default=24000, help="the first of fifteen free ports (24000)")
     options = parser.parse_args()
     for program in ["quorated", "quorate", "quorate-gateway"]:
         if not (options.binaries / program).is_file():

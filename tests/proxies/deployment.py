@@ -22,10 +22,15 @@ TIMEOUT_SECONDS = 60
 # The second proxy trusts requests from this address.
 LOAD_BALANCER = "127.9.9.9"
 
-# Additions to the shipped files: a leaky bucket whose second request would wait for a minute.
+# As in deploy/proxies/policies.toml.
+API_LIMIT, API_WINDOW_SECONDS = 60, 3600
+LOGIN_LIMIT, LOGIN_WINDOW_SECONDS = 5, 900
+
+# Additions to the shipped files: a leaky bucket whose second request would wait for a minute, and a limit on deletions.
 ADDITIONS = {
     "policies.toml": '[[policy]]\nname = "paced"\nalgorithm = "leaky_bucket"\nqueue = 5\nrate = "1/m"\n',
-    "rules.toml": '[[rule]]\npath = "/paced"\npolicy = "paced"\n',
+    "rules.toml": '[[rule]]\npath = "/paced"\npolicy = "paced"\n'
+    '[[rule]]\npath = "/projects/*"\nmethod = "DELETE"\npolicy = "site-login"\n',
 }
 
 # The second proxy sends every path to one script, as many applications need: a line, and the line to put before it.
@@ -50,12 +55,18 @@ class Failure(Exception):
     """An expectation that does not hold."""
 
 
+def expect(what: str, found: object, expected: object) -> None:
+    if found != expected:
+        raise Failure(f"{what}: found {found}, expected {expected}")
+
+
 @dataclass(frozen=True)
 class Answer:
     status: int
     retry_after: str | None
     allowed_origin: str | None
     exposed_headers: str | None
+    cache_control: str | None
 
 
 def send(
@@ -73,7 +84,7 @@ def send(
         connection.request(method, path, body, dict(headers or {}))
         response = connection.getresponse()
         response.read()
-        names = ("Retry-After", "Access-Control-Allow-Origin", "Access-Control-Expose-Headers")
+        names = ("Retry-After", "Access-Control-Allow-Origin", "Access-Control-Expose-Headers", "Cache-Control")
         return Answer(response.status, *(response.getheader(name) for name in names))
 
 
@@ -110,14 +121,14 @@ class Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Length", "0")
         self.end_headers()
 
-    do_POST = do_OPTIONS = do_GET
+    do_POST = do_DELETE = do_OPTIONS = do_GET
 
     def log_message(self, format: str, *args: object) -> None:
         pass
 
 
 class Deployment:
-    """Starts processes on the twelve ports from `port` on, and logs their output in `directory`."""
+    """Starts processes on the twelve ports from `port` on, and logs in `directory`. sites.py uses three more."""
 
     def __init__(
         self, binaries: Path, directory: Path, port: int, on_exit: Callable[[Callable[[], None]], object]
@@ -126,6 +137,7 @@ class Deployment:
         self.node_addresses = [f"{HOST}:{port + offset}" for offset in range(3)]
         self.http_ports, self.grpc_ports = (port + 3, port + 4), (port + 5, port + 6)
         self.debug_ports, self.proxy_ports = (port + 7, port + 8), (port + 9, port + 10)
+        self.site_ports, self.secure_site_port = (port + 12, port + 13), port + 14
         self.nodes: dict[str, subprocess.Popen[bytes]] = {}
         self.gateways: list[subprocess.Popen[bytes]] = []
         self.proxies: list[subprocess.Popen[bytes]] = []
@@ -222,13 +234,17 @@ class Deployment:
                 "3000": str(self.application.server_port),
                 "timeout: 2s": "timeout: 30s",
             }
-            name = f"{proxy}-{number}"
-            (self.directory / name).mkdir()
-            (self.directory / name / "index.php").touch()
+            files = {"index.php": ""}
             for shipped in filter(Path.is_file, SHIPPED.iterdir()):
                 text = with_options(shipped.read_text()) if number else shipped.read_text()
-                (self.directory / name / shipped.name).write_text(replace_words(text, changes))
-            self.proxies.append(self.spawn(name, shlex.split(COMMANDS[proxy]), {}))
+                files[shipped.name] = replace_words(text, changes)
+            self.proxies.append(self.start_proxy(proxy, f"{proxy}-{number}", files))
+
+    def start_proxy(self, proxy: str, name: str, files: Mapping[str, str]) -> subprocess.Popen[bytes]:
+        (self.directory / name).mkdir()
+        for file, text in files.items():
+            (self.directory / name / file).write_text(text)
+        return self.spawn(name, shlex.split(COMMANDS[proxy]), {})
 
     def log_tails(self) -> Iterator[str]:
         for log in sorted(self.directory.glob("*.log")):
