@@ -50,15 +50,15 @@ pub(super) const POLICY_REFUSED_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The maximum number of reports and settlements that wait for the cluster: over 4,000 a second for 30 s.
 pub(super) const QUEUED_REPORTS: usize = 131_072;
-/// The maximum number of those that are being sent.
-pub(super) const REPORT_ATTEMPTS: usize = 1024;
+/// The maximum number of those that are being sent, or pause after a failure. More would flood a cluster that is recovering.
+pub(super) const REPORT_ATTEMPTS: usize = 64;
 /// The time after its first attempt for which a report or settlement is repeated.
-pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const REPORT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The longest time between two of its attempts.
 pub(super) const REPORT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which the cluster recognizes a repeated report. It outlasts the last attempt, also if a shard's time is
 /// catching up.
-pub(super) const REPORT_REQUEST_TTL: Duration = Duration::from_secs(90);
+pub(super) const REPORT_REQUEST_TTL: Duration = Duration::from_secs(150);
 /// The time between two looks at the queue while the gateway stops.
 pub(super) const REPORT_DRAIN_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -144,14 +144,14 @@ impl Reports {
 
     async fn repeat(&self, mut work: Work, until: Instant) {
         loop {
-            let permit = self.0.attempts.acquire().await;
+            // It is held through the pause, so the length of the queue does not change the rate of failing attempts.
+            let _permit = self.0.attempts.acquire().await;
             // A later copy might outlive the record of its request ID, and be counted again.
             if Instant::now() >= until {
                 return self.lose(&work, "the cluster has not confirmed it in time");
             }
             // Boxed, so that work which only waits stays small.
             let progress = Box::pin(work.attempt(&self.0.client)).await;
-            drop(permit);
             match progress {
                 Progress::Done => return,
                 Progress::Lost(why) => return self.lose(&work, &why),
