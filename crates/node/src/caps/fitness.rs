@@ -44,11 +44,19 @@ pub(crate) const ACKNOWLEDGMENT_SAMPLES: usize = 8;
 pub(crate) const ACKNOWLEDGMENT_TTL: quorate_core::Micros = quorate_core::Micros(10_000_000);
 /// A follower that has acknowledged no entry for this long is as slow as that wait.
 pub(crate) const ACKNOWLEDGMENT_STALL: quorate_core::Micros = quorate_core::Micros(2_000_000);
-/// Longest measurement of a disk before a drain. A disk that completes no sync within it counts as stalled.
+/// Longest measurement of a disk before a drain, removal or move. A disk that completes no sync within it counts as hung.
 pub(crate) const DISK_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Most syncs of one such measurement, so that a single stall does not count.
-pub(crate) const DISK_PROBES: usize = 3;
-/// A sync that is faster than this ends the measurement.
-pub(crate) const DISK_PROBE_FAST: Duration = Duration::from_millis(10);
-/// Time for which the measurement counts. It covers both judgments of one drain.
+/// Most samples of a disk or a link before such a command, so that a single stall does not count.
+pub(crate) const EVIDENCE_SAMPLES: usize = 3;
+/// A sample that is faster than this ends the measurement.
+pub(crate) const EVIDENCE_FAST: Duration = Duration::from_millis(10);
+/// Timeout of a call that asks another node for such a measurement.
+pub(crate) const EVIDENCE_TIMEOUT: Duration = DISK_PROBE_TIMEOUT.saturating_add(ROUND_TRIP_MAX);
+/// Time after which that call is also sent through other nodes.
+pub(crate) const EVIDENCE_HEDGE_DELAY: Duration = Duration::from_millis(250);
+/// Most nodes through which it is sent.
+pub(crate) const EVIDENCE_RELAYS: usize = 3;
+/// Interval at which a command that waits for its turn asks the node that has it.
+pub(crate) const TURN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Time for which a node's status reports the measurement of its disk.
 pub(crate) const DISK_PROBE_TTL: Duration = Duration::from_secs(4);

@@ -7,7 +7,7 @@
 //! once cannot excuse each other, while a step that changes nothing for callers always passes.
 //!
 //! The evidence is each leader's report on who acknowledges its entries and how fast, and each node's on its links and its
-//! disk. A node's own estimate of its speed counts only if the leader has none, as in an idle group.
+//! disk. A node is as slow as the worse of the two shows, because the leader's measurement lags a new fault.
 
 use std::collections::BTreeSet;
 
@@ -17,6 +17,10 @@ use quorate_proto::v1;
 use super::placement::repair::{DISK_FULL, DISK_NEARLY_FULL, is_down};
 use crate::caps;
 use crate::fitness::DELAYS_COMMITS;
+
+/// The code of the warning that marks a disk which has not finished its probe. The future counts it as hung. The present
+/// counts it as slow, so that a group on very slow disks is not taken for lost.
+pub(crate) const DISK_PROBE_UNFINISHED: &str = "disk_probe_unfinished";
 
 /// The service that a group's callers get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,7 +109,13 @@ impl<'a> Majority<'a> {
 
     /// Fails if the group would serve worse than now once `node` has stopped.
     pub(crate) fn ensure_can_spare(self, node: NodeId) -> Result<(), Harm> {
-        self.ensure_no_worse(&self.voter_sets(), Some(node))
+        let sets = self.voter_sets();
+        let cannot_store = self.node(node).is_some_and(|status| status.reachable) && !self.is_up(node);
+        let has_no_vote = !sets.iter().any(|set| set.contains(&node));
+        if cannot_store || (has_no_vote && !self.lacks_evidence()) {
+            return Ok(());
+        }
+        self.ensure_no_worse(&sets, Some(node))
     }
 
     /// Fails if the group would serve worse than now with these `voters`. A change to them that has begun always passes,
@@ -234,14 +244,25 @@ impl<'a> Majority<'a> {
     }
 
     fn stays(self, node: NodeId, gone: Option<NodeId>) -> bool {
-        let lags = self.leading_replica().is_some_and(|leader| leader.lagging.contains(&node.0));
+        let lags = self.lags(node);
         let stops = self.node(node).is_some_and(|status| status.stops);
         if quorate_core::planted!(MajorityDropsLinkEnds)
             && self.voters().into_iter().any(|peer| !self.are_linked(node, peer))
         {
             return false;
         }
-        Some(node) != gone && self.is_up(node) && !lags && !stops
+        Some(node) != gone && self.is_up(node) && !lags && !stops && !self.warns(node, &[DISK_PROBE_UNFINISHED])
+    }
+
+    /// Returns whether the leader reports `node` as lagging, unless only their link has just broken. Another leader would
+    /// then bring it up to date at once.
+    fn lags(self, node: NodeId) -> bool {
+        let Some(leader) = self.leading_replica().filter(|leader| leader.lagging.contains(&node.0)) else {
+            return false;
+        };
+        let is_cut_off = self.node(NodeId(leader.node)).is_some_and(|status| status.broken_links.contains(&node.0));
+        let behind = self.replica(node).map(|replica| leader.applied_index.saturating_sub(replica.applied_index));
+        !is_cut_off || behind.is_none_or(|entries| entries > caps::CAUGHT_UP_LAG_ENTRIES)
     }
 
     /// Returns whether `node` has a symptom, or takes longer to acknowledge an entry than callers of the cluster wait.
@@ -261,7 +282,7 @@ impl<'a> Majority<'a> {
         // An idle cluster has forgotten the deadlines of its callers.
         let stall = deadline_us.map_or(caps::SUSTAINED_SYNC_ADVICE_THRESHOLD, |_| caps::DISK_PROBE_TIMEOUT);
         let is_stalled = u128::from(status.sync_us) >= stall.as_micros();
-        has_symptom || is_stalled || is_late(measured.map_or(estimate_us, |follower| follower.latency_us))
+        has_symptom || is_stalled || is_late(estimate_us) || measured.is_some_and(|it| is_late(it.latency_us))
     }
 
     fn is_nearly_full(self, node: NodeId) -> bool {
@@ -348,6 +369,11 @@ mod tests {
             ("", [OK, OK, OK]),
             ("2 acknowledges late", [sick, OK, sick]),
             ("2 has acknowledged, 2 stalls", [sick, OK, sick]),
+            ("2 has acknowledged, 2 syncs slowly", [sick, OK, sick]),
+            ("2 has acknowledged, 2 is far", [sick, OK, sick]),
+            ("2 disk_probe_unfinished, 2 stalls, 3 syncs slowly", [TOO_FEW, OK, TOO_FEW]),
+            ("1 disk_probe_unfinished, 2 disk_probe_unfinished, 3 down", [TOO_FEW; 3]),
+            ("3 disk_hung, 2 cannot reach 1", [TOO_FEW, TOO_FEW, OK]),
             ("2 disk_nearly_full", [full(2), OK, full(2)]),
             ("2 disk_nearly_full, 3 disk_nearly_full", [full(2), OK, OK]),
             ("1 disk_nearly_full, 2 disk_nearly_full, 3 disk_nearly_full", [OK; 3]),
@@ -356,6 +382,7 @@ mod tests {
             ("1 down, 3 down, 2 follows", [Err(Harm::NoEvidence); 3]),
             ("2 down", [TOO_FEW, OK, TOO_FEW]),
             ("2 lags", [TOO_FEW, OK, TOO_FEW]),
+            ("2 lags, 1 cannot reach 2", [OK, OK, link]),
             ("2 failed", [TOO_FEW, OK, TOO_FEW]),
             ("2 disk_hung", [TOO_FEW, OK, TOO_FEW]),
             ("2 stops", [TOO_FEW, OK, TOO_FEW]),
@@ -375,6 +402,13 @@ mod tests {
             assert_eq!([1, 2, 3].map(|node| shard.ensure_can_spare(NodeId(node))), expected, "{faults}");
         }
         assert_eq!(Majority::on(&cluster(3, ""), NodeId(4)).count(), 0);
+    }
+
+    #[test]
+    fn learner_can_stop_whatever_ails_the_voters() {
+        let mut status = cluster(4, "2 lags, 3 down");
+        status.shards[0].replicas[3].voter = false;
+        assert_eq!(Majority::of(&status, SHARD).unwrap().ensure_can_spare(NodeId(4)), OK);
     }
 
     #[test]

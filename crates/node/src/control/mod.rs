@@ -15,6 +15,7 @@ mod compat;
 mod erasures;
 pub(crate) mod majority;
 mod membership;
+pub(crate) mod outlook;
 pub mod parts;
 pub mod placement;
 pub mod policies;

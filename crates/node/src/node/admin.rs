@@ -12,12 +12,13 @@ use quorate_proto::v1::peer_request::Kind;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::readiness::Stage;
 use super::{Node, bootstrap, upgrade};
 use crate::auth::{Access, Action};
 use crate::caps;
 use crate::control::{ControlAnswer, ControlCommand, ControlState};
 use crate::raft::{Leadership, ProposeError};
-use crate::services::admin::{Cluster, audit};
+use crate::services::admin::{Cluster, Turn, audit};
 use crate::transport::{CallError, SnapshotOut};
 
 impl Node {
@@ -91,6 +92,10 @@ impl Cluster for Node {
         if let Some(member) = self.member() {
             member.probe_disk().await;
         }
+    }
+
+    fn turn(&self) -> &Turn {
+        &self.turn
     }
 
     async fn propose(&self, command: ControlCommand) -> Result<ControlAnswer, ProposeError> {
@@ -180,8 +185,10 @@ impl Cluster for Node {
     }
 
     fn say_it_stops(&self, stops: bool) {
+        // A refused drain must not withdraw what another drain or a signal has announced.
+        let is_decided = *self.drained.borrow() || *self.readiness.watch().borrow() == Stage::Stopping;
         if let Some(member) = self.member() {
-            member.set_stopping(stops);
+            member.set_stopping(stops || is_decided);
         }
     }
 

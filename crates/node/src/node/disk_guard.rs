@@ -58,8 +58,8 @@ impl DiskGuard {
         DiskGuard { segment_bytes, ..DiskGuard::default() }
     }
 
-    /// Records a sample: the disk space, the bytes that snapshots occupy only temporarily, and the sync latency.
-    pub(super) fn record_sample(&mut self, space: Space, transient: u64, syncs: SyncSample) {
+    /// Records the disk space, and the bytes that snapshots occupy only temporarily.
+    pub(super) fn record_space(&mut self, space: Space, transient: u64) {
         self.space = Some(space);
         // The log's next segment and a snapshot must fit. On a small disk, each threshold is capped at a tenth of its
         // size.
@@ -70,6 +70,11 @@ impl DiskGuard {
         // Count temporary snapshot space as free. Otherwise the node would transfer all its leaderships every time it
         // writes a snapshot.
         self.is_nearly_full = is_below(space.free, segments) || is_below(space.free + transient, reserve);
+    }
+
+    /// Records a periodic sample: the space, as in [`record_space`](Self::record_space), and the sync latency.
+    pub(super) fn record_sample(&mut self, space: Space, transient: u64, syncs: SyncSample) {
+        self.record_space(space, transient);
         let is_slow = syncs.slowest >= caps::SLOW_SYNC_THRESHOLD || syncs.sustained >= caps::SUSTAINED_SYNC_THRESHOLD;
         let slowest = syncs.slowest.max(syncs.sustained);
         self.slow_samples = self.slow_samples << 1 | u32::from(is_slow);

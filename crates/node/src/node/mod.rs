@@ -133,6 +133,8 @@ pub struct Node {
     bootstrap_lock: Mutex<()>,
     /// Serializes raising the cluster version with adding nodes.
     upgrade_lock: Mutex<()>,
+    /// Serializes drains, removals and moves.
+    turn: crate::services::admin::Turn,
     failed: Failed,
     started: Monotonic,
     /// Notified whenever another member calls this node.

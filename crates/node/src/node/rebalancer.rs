@@ -22,12 +22,13 @@ use super::splits::Growth;
 use crate::caps;
 use crate::control::command::node_from_wire;
 use crate::control::majority::{Harm, Majority};
+use crate::control::outlook::is_up;
 use crate::control::placement::load::{Leaders, LoadHistory};
 use crate::control::placement::{self, CrashBackoff, Step};
-use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, Feature};
+use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, ControlState, Feature};
 use crate::raft::ProposeError;
 use crate::services::admin::members::{LeaderCallError, change_membership, transfer_leadership};
-use crate::services::admin::{audit, cluster_status};
+use crate::services::admin::{audit, cluster_status, evidence};
 use crate::services::{Cluster as _, client_groups};
 
 /// The reason why a rebalancing step failed.
@@ -99,7 +100,11 @@ pub(super) async fn run(node: Weak<Node>) {
         // The status of many shards is expensive, so one serves for several transfers in a row.
         let until = Instant::now() + caps::TRANSFERS_TIMEOUT;
         for _ in 0..state.shards.len().div_ceil(caps::SHARDS_PER_TRANSFER) {
-            let steps = placement::next_with_backoff(&state, &status, &backoff, leaders, &ranking);
+            let mut steps = placement::next_with_backoff(&state, &status, &backoff, leaders, &ranking);
+            if steps.iter().any(|step| replaces_working_node(step, &state, &status)) {
+                status = evidence::collect(&*node).await.status;
+                steps = placement::next_with_backoff(&state, &status, &backoff, leaders, &ranking);
+            }
             let mut transfer_failed = false;
             for step in &steps {
                 tracing::debug!(?step, "executing a rebalancing step");
@@ -121,6 +126,15 @@ pub(super) async fn run(node: Weak<Node>) {
             moved.leader = to.0;
         }
     }
+}
+
+/// Returns whether `step` chooses the heir of a leaving node that still works. Like the removal, that needs probes.
+fn replaces_working_node(step: &Step, state: &ControlState, status: &v1::ClusterStatusResponse) -> bool {
+    let Step::Agree(ControlCommand::PlaceShard(shard, replicas)) = step else { return false };
+    let mut leaving = state.nodes.values().filter(|node| node.is_leaving() && is_up(status, node.id));
+    leaving.any(|node| {
+        !replicas.contains(&node.id) && state.shard(*shard).is_some_and(|shard| shard.replicas.contains(&node.id))
+    })
 }
 
 impl Node {

@@ -88,6 +88,7 @@ impl Node {
             assignment_lock: Arc::default(),
             bootstrap_lock: Mutex::default(),
             upgrade_lock: Mutex::default(),
+            turn: Default::default(),
             failed: watch::channel(None).0,
             started: env.clock.monotonic(),
             peer_called: Arc::default(),

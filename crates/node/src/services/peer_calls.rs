@@ -13,7 +13,8 @@ use quorate_proto::v1;
 use quorate_proto::v1::control_reply::Reply;
 use quorate_proto::v1::peer_request::Kind;
 
-use super::admin::drain::{PROBE_DISK, stop};
+use super::admin::drain::stop;
+use super::admin::evidence::{self, PROBE_DISK};
 use super::admin::replies::reply_to_wire;
 use super::admin::{Cluster, catch_up};
 use crate::clock::{Clock, clock_to_wire};
@@ -31,7 +32,7 @@ pub fn answer<C: Cluster>(
         Kind::Status if body.is_empty() => ready(Ok(cluster.status().encode_to_vec().into())).boxed(),
         Kind::Status if body == PROBE_DISK => {
             let cluster = Arc::clone(cluster);
-            async move { cluster.probe_disk().map(|()| Ok(Bytes::new())).await }.boxed()
+            async move { Ok(evidence::answer(&*cluster).await) }.boxed()
         }
         Kind::Status => {
             let cluster = Arc::clone(cluster);
@@ -68,8 +69,11 @@ pub fn answer<C: Cluster>(
         }
         Kind::Drain => {
             let (cluster, force) = (Arc::clone(cluster), body.first() == Some(&1));
-            async move { stop(&*cluster, force).await.map(|()| Bytes::new()).map_err(|error| error.to_string()) }
-                .boxed()
+            async move {
+                drop(stop(&*cluster, force).await.map_err(|error| error.to_string())?);
+                Ok(Bytes::new())
+            }
+            .boxed()
         }
         Kind::Clients => {
             let counts = body.split_first_chunk().and_then(|(total, rest)| {

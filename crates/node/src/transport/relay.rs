@@ -20,20 +20,27 @@ pub(crate) fn call_via(
     call: Call,
     timeout: Duration,
 ) -> BoxFuture<'static, Result<Bytes, CallError>> {
+    let body = request(node, call.kind, call.body, timeout);
+    let sent = transport.call(via, Call { group: GroupId::CONTROL, kind: Kind::Relay, body }, timeout);
+    sent.map(move |relayed| response(via, node, relayed)).boxed()
+}
+
+/// Returns the body of a [`Kind::Relay`] call whose receiver calls `node`, and waits `timeout` for it.
+pub(crate) fn request(node: NodeId, kind: Kind, body: Bytes, timeout: Duration) -> Bytes {
     let timeout_us = u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX);
-    let body = v1::RelayedCall { to: node.0, kind: call.kind.into(), body: call.body, timeout_us }.encode_to_vec();
-    let sent = transport.call(via, Call { group: GroupId::CONTROL, kind: Kind::Relay, body: body.into() }, timeout);
-    async move {
-        // The failure may have come after `node` handled the call.
-        let lost = |problem: String| CallError::Lost { node, problem: format!("through {via}: {problem}") };
-        let body = sent.await.map_err(|error| lost(error.into_problem()))?;
-        let response = v1::PeerResponse::decode(body).map_err(|error| lost(error.to_string()))?;
-        match response.error.is_empty() {
-            true => Ok(response.body),
-            false => Err(CallError::Remote { node, problem: response.error }),
-        }
+    v1::RelayedCall { to: node.0, kind: kind.into(), body, timeout_us }.encode_to_vec().into()
+}
+
+/// Returns the response of `node` within what `via` has `relayed`.
+pub(crate) fn response(via: NodeId, node: NodeId, relayed: Result<Bytes, CallError>) -> Result<Bytes, CallError> {
+    // The failure may have come after `node` handled the call.
+    let lost = |problem: String| CallError::Lost { node, problem: format!("through {via}: {problem}") };
+    let body = relayed.map_err(|error| lost(error.into_problem()))?;
+    let response = v1::PeerResponse::decode(body).map_err(|error| lost(error.to_string()))?;
+    match response.error.is_empty() {
+        true => Ok(response.body),
+        false => Err(CallError::Remote { node, problem: response.error }),
     }
-    .boxed()
 }
 
 /// Passes on the call that [`call_via`] has sent to this node.

@@ -40,11 +40,15 @@ pub(crate) use self::backoff::CrashBackoff;
 pub(crate) use self::leaders::ranking;
 use self::load::Leaders;
 use super::command::{ControlCommand, node_from_wire};
+use super::majority::Majority;
 use super::state::ControlState;
 use super::topology::{MembershipState, NodeInfo, ShardInfo};
 use super::version::MAX_AUTOMATIC_VERSION;
 use crate::caps;
 use crate::fitness::{LINK_DOWN, Ranking};
+
+/// The codes of the warnings that broken links alone can cause.
+const LINK_WARNINGS: [&str; 3] = [LINK_DOWN, "isolated", "network_unstable"];
 
 /// An action for the control group's leader to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -288,15 +292,35 @@ impl<'a> Planner<'a> {
     /// Returns whether `node` can hold a replica beside `others`. A broken link is a fact about a pair, so it counts only
     /// if it leads to one of `others` that stays and has no other fault.
     fn can_join(&self, node: NodeId, others: &[NodeId]) -> bool {
-        let is_sound = |node: NodeId| {
-            self.nodes.get(&node).is_some_and(|status| {
-                let of_links = status.warning_details.iter().filter(|warning| warning.code == LINK_DOWN);
-                status.reachable && status.warnings.len() <= of_links.count() && !self.is_leaving(node)
-            })
-        };
-        let misses = |from, to: NodeId| self.nodes.get(&from).is_some_and(|from| from.broken_links.contains(&to.0));
-        let is_cut_off = |other: &NodeId| is_sound(*other) && (misses(node, *other) || misses(*other, node));
+        let is_sound = |node: NodeId| self.stays_warning_only_of(node, &[LINK_DOWN]);
+        let is_cut_off = |other: &NodeId| is_sound(*other) && (self.misses(node, *other) || self.misses(*other, node));
         is_sound(node) && !others.iter().any(is_cut_off)
+    }
+
+    /// Returns whether `node` can take the replica of `shard` that is on `old`, because that node is down. Any node is
+    /// better if the leader can call it, whatever its other links are.
+    fn can_stand_in(&self, shard: &ShardInfo, old: NodeId, node: NodeId) -> bool {
+        self.is_down(old)
+            && !shard.replicas.contains(&node)
+            && self.stays_warning_only_of(node, &LINK_WARNINGS)
+            && self.leader(shard.id).is_some_and(|leader| !self.misses(leader, node))
+    }
+
+    /// Returns the members that [can stand in](Self::can_stand_in) for `old`, best first.
+    fn stand_ins(&self, shard: &ShardInfo, old: NodeId, others: &[NodeId]) -> Vec<NodeId> {
+        self.ranked(others, |node| self.can_stand_in(shard, old, node))
+    }
+
+    /// Returns whether `node` is reachable, is not leaving, and has no warnings but those with these `codes`.
+    fn stays_warning_only_of(&self, node: NodeId, codes: &[&str]) -> bool {
+        self.nodes.get(&node).is_some_and(|status| {
+            let allowed = status.warning_details.iter().filter(|warning| codes.contains(&&*warning.code));
+            status.reachable && status.warnings.len() <= allowed.count() && !self.is_leaving(node)
+        })
+    }
+
+    fn misses(&self, from: NodeId, to: NodeId) -> bool {
+        self.nodes.get(&from).is_some_and(|from| from.broken_links.contains(&to.0))
     }
 
     fn is_leaving(&self, node: NodeId) -> bool {
@@ -310,17 +334,22 @@ impl<'a> Planner<'a> {
         others.filter(|other| other.shares_zone(node)).count()
     }
 
-    /// Selects the node that takes over a leaving node's replica of `shard`, preferring the designated replacement.
+    /// Selects the node that takes over a leaving node's replica of `shard`, preferring one that does no harm, and then the
+    /// designated replacement.
     fn replacement_for(&self, shard: &ShardInfo, leaving: NodeId) -> Option<NodeId> {
         let heir = self.state.nodes.get(&leaving).and_then(|node| match node.standing {
             MembershipState::Leaving { heir } => heir,
             _ => None,
         });
         let others: Vec<NodeId> = shard.replicas.iter().copied().filter(|node| *node != leaving).collect();
-        let can = |heir: &NodeId| !shard.replicas.contains(heir) && self.can_join(*heir, &others);
-        let best = heir.filter(can).or_else(|| self.least_loaded(shard, &shard.replicas, &others));
+        let mut candidates = self.candidates(&shard.replicas, &others);
+        candidates.extend(self.stand_ins(shard, leaving, &others));
+        let harms = |node: NodeId| {
+            let replicas = Vec::from_iter(others.iter().copied().chain([node]));
+            Majority::of(self.status, shard.id.into()).is_some_and(|it| it.ensure_can_change_to(&replicas).is_err())
+        };
         // A dead node is replaced even if no node has the memory.
-        best.or_else(|| self.candidates(&shard.replicas, &others).first().copied())
+        candidates.into_iter().min_by_key(|node| (harms(*node), Some(*node) != heir, !self.fits(shard, *node)))
     }
 
     /// Selects the best of the [`candidates`](Self::candidates) that has the memory for `shard`.
@@ -332,12 +361,15 @@ impl<'a> Planner<'a> {
         self.fits_pool(shard, node, 100) != Some(false)
     }
 
-    /// Returns the members that can join `others` and are not in `holders`: first those whose zone has the fewest of
-    /// `others`, and among them those that hold the least of the ring.
+    /// Returns the members that can join `others` and are not in `holders`, best first.
     fn candidates(&self, holders: &[NodeId], others: &[NodeId]) -> Vec<NodeId> {
-        let members = self.state.live_members().map(|node| node.id);
-        let mut free: Vec<NodeId> =
-            members.filter(|node| self.can_join(*node, others) && !holders.contains(node)).collect();
+        self.ranked(others, |node| self.can_join(node, others) && !holders.contains(&node))
+    }
+
+    /// Returns the members that pass `filter`: first those whose zone has the fewest of `others`, and among them those
+    /// that hold the least of the ring.
+    fn ranked(&self, others: &[NodeId], filter: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+        let mut free = Vec::from_iter(self.state.live_members().map(|node| node.id).filter(|node| filter(*node)));
         free.sort_by_cached_key(|node| (self.zone_peers(*node, others), self.state.held_by(*node), *node));
         free
     }

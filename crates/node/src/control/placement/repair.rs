@@ -126,7 +126,10 @@ impl Planner<'_> {
     /// Selects the least loaded node that has the memory, among those that spread the shard best over the zones.
     fn rebuild(&self, shard: &ShardInfo, lost: NodeId, capacity: Capacity<'_>) -> Result<Move, Obstacle> {
         let others: Vec<NodeId> = shard.replicas.iter().copied().filter(|node| *node != lost).collect();
-        let candidates = self.candidates(&shard.replicas, &others);
+        let mut candidates = self.candidates(&shard.replicas, &others);
+        if candidates.is_empty() {
+            candidates = self.stand_ins(shard, lost, &others);
+        }
         let best = candidates.first().map(|node| self.zone_peers(*node, &others));
         let in_best_zones = candidates.into_iter().filter(|node| Some(self.zone_peers(*node, &others)) == best);
         let mut moves = in_best_zones.map(|to| {

@@ -199,6 +199,7 @@ impl RunningMember {
     /// Samples the disk periodically, and fails the node if its data directory was emptied. Transfers all leaderships
     /// once when the disk becomes nearly full; any that come back for lack of a better node are kept.
     pub(super) async fn monitor_disk(self: Arc<Self>) {
+        let mut had_space = true;
         while self.log.failed().borrow().is_none() {
             let sample = |files: &dyn Files| {
                 let transient = snapshots::transient_bytes(files).unwrap_or_default();
@@ -222,12 +223,11 @@ impl RunningMember {
                 let is_suspect = self.log.is_out_of_space() && space.free >= caps::DISK_RESERVE_BYTES;
                 let is_refusing =
                     is_suspect && self.env.disk.run(|files| Ok(refuses_files(files))).await.is_ok_and(|it| it);
-                let (had_space, has_space, slow) = {
+                let (has_space, slow) = {
                     let mut guard = locked(&self.disk_guard);
-                    let had_space = guard.has_space();
                     guard.set_refuses_files(is_refusing);
                     guard.record_sample(space, transient, syncs);
-                    (had_space, guard.has_space(), guard.take_slow_report(Instant::now()))
+                    (guard.has_space(), guard.take_slow_report(Instant::now()))
                 };
                 if let Some(latency) = slow {
                     log_slow_disk(latency);
@@ -245,7 +245,7 @@ impl RunningMember {
                         if has_space { "the disk has enough free space again" } else { "the disk is nearly full" };
                     tracing::warn!(node = self.identity().node.0, free = space.free, "{message}");
                 }
-                if had_space && !has_space {
+                if std::mem::replace(&mut had_space, has_space) && !has_space {
                     self.transfer_leaderships().await;
                 }
             }

@@ -9,6 +9,7 @@ use quorate_core::{GroupId, Index, NodeId, ShardId, Stamp};
 use quorate_proto::v1::{self, peer_request::Kind};
 use tonic::Status;
 
+use super::turn::Turn;
 use crate::control::{ControlAnswer, ControlCommand, ControlState};
 use crate::raft::{Leadership, ProposeError};
 use crate::transport::{CallError, SnapshotOut};
@@ -60,6 +61,8 @@ pub trait Cluster: Send + Sync + 'static {
     fn status(&self) -> v1::NodeStatus;
     /// Measures this node's disk, so that its next status is recent even if the cluster is idle.
     async fn probe_disk(&self) {}
+    /// Returns this node's claim to judge a drain, a removal or a move.
+    fn turn(&self) -> &Turn;
     /// Records the number of clients in the whole cluster.
     fn hear_of_clients(&self, total: u64);
     /// Like [`hear_of_clients`](Self::hear_of_clients), with the groups of clients that have policy patterns. By default

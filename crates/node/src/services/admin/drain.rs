@@ -1,69 +1,87 @@
 //! Drains a node, unless a group would serve worse without it.
 //!
 //! ```text
-//!  the node that gets the command: judge ─► the drained node: announce ─► judge again ─► stop
+//!  the node that gets the command: take the turn ─► judge ─► the drained node: announce ─► judge again ─► stop
 //! ```
 //!
-//! The first judgment changes nothing if it refuses, and also covers a drained node of an earlier release. The second
-//! follows the announcement, so of two concurrent drains at least one sees the other.
+//! The first judgment changes nothing if it refuses. The second has the drained node's own view. It follows the
+//! announcement, so of two drains that cannot take turns, such as across a partition, at least one sees the other.
 
-use bytes::Bytes;
-use futures::future::{join, join_all};
+use std::time::Duration;
+
 use quorate_core::{GroupId, NodeId};
 use quorate_proto::v1::{self, peer_request::Kind};
 use tonic::Status;
 
 use super::change::unknown_outcome;
 use super::cluster::Cluster;
+use super::evidence::{self, Evidence};
 use super::members::{group_name, harmful};
-use super::status::query_status;
+use super::turn;
 use crate::caps;
 use crate::control::ControlState;
 use crate::control::majority::{Harm, Majority};
+use crate::control::outlook::ensure_accepted_steps_can_spare;
 use crate::transport::CallError;
 
-/// The body of a status request that asks for [`Cluster::probe_disk`]. An older node takes it for another harmless question.
-pub(crate) const PROBE_DISK: Bytes = Bytes::from_static(&[2]);
-
-/// Asks a node to transfer its leaderships and shut down.
-pub(super) async fn drain(
-    cluster: &dyn Cluster,
+/// Asks a node to transfer its leaderships and shut down. If it is this node, that starts when the result is dropped.
+pub(super) async fn drain<'a>(
+    cluster: &'a dyn Cluster,
     state: &ControlState,
     request: &v1::NodeDrainRequest,
-) -> Result<(), Status> {
-    let (node, mut is_final) = (NodeId(request.node), request.force);
+    timeout: Duration,
+) -> Result<Option<StoppingGuard<'a>>, Status> {
+    let node = NodeId(request.node);
     if !state.nodes.contains_key(&node) {
         return Err(Status::not_found(format!("the cluster has no {node}; list the nodes to see their IDs")));
     }
     let is_own = Some(node) == cluster.me();
-    if !request.force {
-        let status = evidence(cluster).await;
-        match ensure_can_spare(&status, node) {
-            // The drained node may see more than this one.
-            Err(refusal) if refusal.harm == Harm::NoEvidence && !is_own => {}
-            Err(refusal) => return Err(refusal.into()),
-            // Such a node cannot judge, and needs no announcement, because no other drain counts on it.
-            Ok(()) => is_final = !is_own && reaches_nobody(&status, node),
-        }
+    // The caller needs its time to find the node itself.
+    if !cluster.is_responsive(node) && cluster.status().broken_links.contains(&node.0) {
+        return Err(out_of_reach(node));
     }
-    if is_own {
-        return Ok(stop(cluster, is_final).await?);
+    if request.force {
+        return send(cluster, node, true).await;
+    }
+    let (_turn, evidence) = turn::take(cluster, timeout).await?;
+    if !evidence.status.nodes.iter().any(|one| one.id == node.0 && one.reachable) {
+        return Err(out_of_reach(node));
+    }
+    let is_final = match ensure_can_spare(&evidence, node) {
+        // The drained node may see more than this one.
+        Err(refusal) if refusal.harm == Harm::NoEvidence && !is_own => false,
+        Err(refusal) => return Err(refusal.into()),
+        // Such a node cannot judge, and needs no announcement, because no other drain counts on it.
+        Ok(()) => !is_own && reaches_nobody(&evidence.status, node),
+    };
+    send(cluster, node, is_final).await
+}
+
+/// Has `node` stop. It judges that once more, unless the decision `is_final`.
+async fn send(cluster: &dyn Cluster, node: NodeId, is_final: bool) -> Result<Option<StoppingGuard<'_>>, Status> {
+    if Some(node) == cluster.me() {
+        return Ok(Some(stop(cluster, is_final).await?));
     }
     let response = cluster.call(node, Kind::Drain, vec![u8::from(is_final)].into(), 4 * caps::STATUS_TIMEOUT).await;
-    response.map(drop).map_err(|error| match error {
+    response.map(|_| None).map_err(|error| match error {
         CallError::Remote { problem, .. } => Status::failed_precondition(problem),
         CallError::Lost { .. } => unknown_outcome(&error.to_string()),
         CallError::Unreachable { .. } | CallError::WrongPeer { .. } => Status::unavailable(error.to_string()),
     })
 }
 
-/// Returns the cluster's status, after the nodes that respond have measured their disks.
-async fn evidence(cluster: &dyn Cluster) -> v1::ClusterStatusResponse {
-    let nodes = Vec::from_iter(cluster.state().iter().flat_map(|state| state.nodes.keys().copied()));
-    let peers = nodes.into_iter().filter(|node| Some(*node) != cluster.me() && cluster.is_responsive(*node));
-    let timeout = caps::DISK_PROBE_TIMEOUT + caps::STATUS_TIMEOUT / 4;
-    join(cluster.probe_disk(), join_all(peers.map(|node| cluster.call(node, Kind::Status, PROBE_DISK, timeout)))).await;
-    query_status(cluster).await
+/// Returns the error that makes the caller ask its next endpoint.
+fn out_of_reach(node: NodeId) -> Status {
+    Status::unavailable(format!(
+        "this node cannot reach {node}, so nothing was changed; if {node} is running, add its address to the endpoints"
+    ))
+}
+
+/// Returns whether this node has for some seconds reached no majority of the control group's voters.
+pub(super) fn is_cut_off(cluster: &dyn Cluster, state: &ControlState) -> bool {
+    let (voters, broken_links) = (state.control_voters(), cluster.status().broken_links);
+    let reached = voters.iter().filter(|voter| !broken_links.contains(&voter.0));
+    !cluster.is_up_to_date() && reached.count() * 2 <= voters.len()
 }
 
 /// Returns whether `node` reports that its link to every node that has answered is broken.
@@ -75,12 +93,12 @@ fn reaches_nobody(status: &v1::ClusterStatusResponse, node: NodeId) -> bool {
 
 /// A drain was rejected because `group` needs `node`.
 #[derive(Debug, thiserror::Error)]
-#[error("without {node}, {} {harm}, or force the drain with `--force`{}", group_name(*.group), absent_note(.absent))]
+#[error("without {node}, {} {harm}, or force the drain with `--force`{note}", group_name(*.group))]
 pub(crate) struct QuorumLoss {
     node: NodeId,
     group: GroupId,
     harm: Harm,
-    absent: Vec<NodeId>,
+    note: String,
 }
 
 impl From<QuorumLoss> for Status {
@@ -94,40 +112,39 @@ fn absent_note(absent: &[NodeId]) -> String {
     if names.is_empty() { String::new() } else { format!(" (down, lagging or stopping: {})", names.join(", ")) }
 }
 
-fn ensure_can_spare(status: &v1::ClusterStatusResponse, node: NodeId) -> Result<(), QuorumLoss> {
+fn ensure_can_spare(Evidence { state, status, .. }: &Evidence, node: NodeId) -> Result<(), QuorumLoss> {
     for group in Majority::on(status, node) {
         if let Err(harm) = group.ensure_can_spare(node) {
             let absent = if harm == Harm::NoEvidence { Vec::new() } else { group.absent_besides(node) };
-            return Err(QuorumLoss { node, group: group.id(), harm, absent });
+            return Err(QuorumLoss { node, group: group.id(), harm, note: absent_note(&absent) });
         }
         if quorate_core::planted!(DrainTestsFirstGroup) {
             break;
         }
     }
-    Ok(())
+    ensure_accepted_steps_can_spare(state, status, node).map_err(|(group, harm)| {
+        let note = " (this counts a move or removal that is in progress)".to_owned();
+        QuorumLoss { node, group, harm, note }
+    })
 }
 
-/// Shuts this node down, unless `force` is unset and a group would serve worse without it.
+/// Shuts this node down when the result is dropped, unless `force` is unset and a group would serve worse without it.
 ///
 /// # Errors
 ///
 /// Fails with the group that needs this node.
-pub(crate) async fn stop(cluster: &dyn Cluster, force: bool) -> Result<(), QuorumLoss> {
+pub(crate) async fn stop(cluster: &dyn Cluster, force: bool) -> Result<StoppingGuard<'_>, QuorumLoss> {
     let mut guard = StoppingGuard::announce(cluster);
-    if quorate_core::planted!(RefusedDrainStaysAnnounced) {
-        guard.confirmed = true;
-    }
     if !force && let Some(node) = cluster.me() {
-        ensure_can_spare(&evidence(cluster).await, node)?;
+        ensure_can_spare(&evidence::collect(cluster).await, node)?;
     }
     guard.confirmed = true;
-    cluster.drain();
-    Ok(())
+    Ok(guard)
 }
 
-/// Announces in this node's status that it is stopping. Dropping the guard withdraws the announcement unless
-/// `confirmed` is set, which also covers a request that is canceled midway.
-struct StoppingGuard<'a> {
+/// Announces in this node's status that it is stopping. Dropping the guard stops the node if `confirmed` is set, and
+/// otherwise withdraws the announcement, which also covers a request that is canceled midway.
+pub(crate) struct StoppingGuard<'a> {
     cluster: &'a dyn Cluster,
     confirmed: bool,
 }
@@ -141,7 +158,12 @@ impl<'a> StoppingGuard<'a> {
 
 impl Drop for StoppingGuard<'_> {
     fn drop(&mut self) {
-        if !self.confirmed {
+        if quorate_core::planted!(RefusedDrainStaysAnnounced) && !self.confirmed {
+            return;
+        }
+        if self.confirmed {
+            self.cluster.drain();
+        } else {
             self.cluster.say_it_stops(false);
         }
     }

@@ -15,12 +15,14 @@ use tonic::{Code, Status};
 use super::audit::commit_audited;
 use super::change::commit_command;
 use super::cluster::Cluster;
+use super::evidence::Evidence;
 use super::status::query_status;
+use super::turn;
 use crate::caps;
 use crate::control::command::node_from_wire;
 use crate::control::majority::{Harm, Majority};
+use crate::control::outlook::{ensure_removable, is_up};
 use crate::control::placement::headroom::{TooSmall, ensure_move_fits, ensure_removal_fits};
-use crate::control::placement::repair::is_down;
 use crate::control::{ControlCommand, ControlState};
 use crate::transport::CallError;
 
@@ -35,63 +37,26 @@ pub(super) async fn remove(
     let v1::NodeRemoveRequest { node, heir, undo } = request;
     let (node, deadline) = (NodeId(node), Instant::now() + timeout);
     let command = ControlCommand::RemoveNode { node, heir: node_from_wire(heir), undo };
-    if !undo
-        && let Some(state) = cluster.state()
+    let turn = if undo { None } else { Some(turn::take(cluster, timeout).await?) };
+    if let Some((_, Evidence { state, status, .. })) = &turn
         && let Some(info) = state.nodes.get(&node)
     {
-        let mut leaving = ControlState::clone(&state);
+        let mut leaving = ControlState::clone(state);
         leaving.apply(command.clone());
-        // The rebalancer tests each move again, so a removal need not fail because a silent node delays the status.
-        let status = tokio::time::timeout(timeout / 2, query_status(cluster)).await.unwrap_or_default();
         if !info.is_leaving() {
-            ensure_removable(&leaving, &status, node).map_err(|(group, harm)| {
+            ensure_removable(&leaving, status, node).map_err(|(group, harm)| {
                 harmful(harm, format!("cannot remove {node}: {} {harm}", group_name(group)))
             })?;
         }
         // This also says why a removal waits that has begun.
-        match ensure_removal_fits(&leaving, &status, node) {
-            Err(lack) if is_up(&status, node) => return Err(final_refusal(format!("cannot remove {node}: {lack}"))),
+        match ensure_removal_fits(&leaving, status, node) {
+            Err(lack) if is_up(status, node) => return Err(final_refusal(format!("cannot remove {node}: {lack}"))),
             // A shard that is short of memory is better than one that is short of a replica.
             Err(TooSmall(heir)) => response.short_of_memory = heir.0,
             Ok(()) => {}
         }
     }
     outcome(commit_audited(cluster, command, entry, true, deadline).await).map(|()| response)
-}
-
-fn is_up(status: &v1::ClusterStatusResponse, node: NodeId) -> bool {
-    status.nodes.iter().any(|one| one.id == node.0 && !is_down(one))
-}
-
-/// Fails if a group would serve worse whichever nodes took the place of `node`, which is leaving in `state`. If no node
-/// can take it yet, the removal only waits.
-fn ensure_removable(
-    state: &ControlState,
-    status: &v1::ClusterStatusResponse,
-    node: NodeId,
-) -> Result<(), (GroupId, Harm)> {
-    let is_up = |node: NodeId| is_up(status, node);
-    for group in Majority::on(status, node) {
-        if group.lacks_evidence() {
-            return Err((group.id(), Harm::NoEvidence));
-        }
-        let voters = group.voters();
-        let others = || voters.iter().copied().filter(|voter| *voter != node);
-        let free = || state.live_members().map(|member| member.id).filter(|member| !voters.contains(member));
-        let choices: Vec<Vec<NodeId>> = match group.id().shard() {
-            _ if !voters.contains(&node) => continue,
-            None => vec![state.next_voters(&voters, is_up).into_iter().collect()],
-            Some(_) if free().next().is_none() && voters.len().is_multiple_of(2) && others().all(is_up) => {
-                vec![others().collect()]
-            }
-            Some(_) => free().filter(|heir| is_up(*heir)).map(|heir| others().chain([heir]).collect()).collect(),
-        };
-        let harms: Option<Vec<Harm>> = choices.iter().map(|voters| group.ensure_can_change_to(voters).err()).collect();
-        if let Some(&[harm, ..]) = harms.as_deref() {
-            return Err((group.id(), harm));
-        }
-    }
-    Ok(())
 }
 
 /// Starts to move one replica of a shard to another node.
@@ -104,7 +69,38 @@ pub(super) async fn move_shard(
 ) -> Result<(), Status> {
     let deadline = Instant::now() + timeout;
     let (shard, from, to) = (ShardId(request.shard), NodeId(request.from), NodeId(request.to));
-    let info = state.shard(shard).ok_or_else(|| Status::not_found(format!("there is no shard {}", request.shard)))?;
+    let (mut replicas, is_move_back) = moved_replicas(state, shard, from, to)?;
+    let turn = if is_move_back { None } else { Some(turn::take(cluster, timeout).await?) };
+    if let Some((_, Evidence { state, status, .. })) = &turn {
+        // The command that had the turn may have moved this shard.
+        (replicas, _) = moved_replicas(state, shard, from, to)?;
+        let refusal = |why: String| format!("cannot move the replica of {shard}: {why}");
+        // A move to an unreachable node would stay in progress until the node returns, and would block other moves.
+        if let Some(problem) = unreachable(status, to) {
+            return Err(Status::failed_precondition(refusal(format!(
+                "{to} is unreachable ({problem}); start it first"
+            ))));
+        }
+        if let Some(group) = Majority::of(status, shard.into()) {
+            group
+                .ensure_can_change_to(&replicas)
+                .map_err(|harm| harmful(harm, refusal(format!("the shard {harm}"))))?;
+        }
+        if is_up(status, from) {
+            ensure_move_fits(state, status, shard, to).map_err(|lack| final_refusal(refusal(lack.to_string())))?;
+        }
+    }
+    outcome(commit_audited(cluster, ControlCommand::PlaceShard(shard, replicas), entry, true, deadline).await)
+}
+
+/// Returns the replicas of `shard` after a move, and whether that reverses a move in progress.
+fn moved_replicas(
+    state: &ControlState,
+    shard: ShardId,
+    from: NodeId,
+    to: NodeId,
+) -> Result<(Vec<NodeId>, bool), Status> {
+    let info = state.shard(shard).ok_or_else(|| Status::not_found(format!("there is no shard {}", shard.0)))?;
     let is_move_back = info.leaving.contains(&to);
     if info.moving && !is_move_back {
         return Err(Status::failed_precondition(format!(
@@ -119,25 +115,7 @@ pub(super) async fn move_shard(
     }
     let mut replicas = info.replicas.clone();
     replicas[at] = to;
-    if !is_move_back {
-        let refusal = |why: String| format!("cannot move the replica of {shard}: {why}");
-        let status = query_status(cluster).await;
-        // A move to an unreachable node would stay in progress until the node returns, and would block other moves.
-        if let Some(problem) = unreachable(&status, to) {
-            return Err(Status::failed_precondition(refusal(format!(
-                "{to} is unreachable ({problem}); start it first"
-            ))));
-        }
-        if let Some(group) = Majority::of(&status, shard.into()) {
-            group
-                .ensure_can_change_to(&replicas)
-                .map_err(|harm| harmful(harm, refusal(format!("the shard {harm}"))))?;
-        }
-        if is_up(&status, from) {
-            ensure_move_fits(state, &status, shard, to).map_err(|lack| final_refusal(refusal(lack.to_string())))?;
-        }
-    }
-    outcome(commit_audited(cluster, ControlCommand::PlaceShard(shard, replicas), entry, true, deadline).await)
+    Ok((replicas, is_move_back))
 }
 
 /// Returns why `node` is unreachable, or `None` if it is reachable or not part of the cluster.
@@ -266,30 +244,6 @@ mod tests {
     use super::*;
     use crate::control::state::tests::sample_state;
     use crate::services::admin::status::assemble;
-
-    #[test]
-    fn removal_is_refused_only_if_every_heir_leaves_a_group_worse_off() {
-        let mut state = sample_state();
-        // n2 is down, and the links of n1 to `cut` are broken.
-        let remove_n3 = |state: &ControlState, cut: &[u64]| {
-            let answer = |node: NodeId| {
-                let groups = [0].into_iter().chain(state.shards_of(node).map(|shard| shard.id.0));
-                let replicas = groups.map(|shard| v1::ReplicaStatus { shard, ..Default::default() }).collect();
-                let broken_links = if node == NodeId(1) { cut.to_vec() } else { Vec::new() };
-                let status = v1::NodeStatus { replicas, broken_links, ..Default::default() };
-                (node, if node == NodeId(2) { Err("connection refused".to_owned()) } else { Ok(status) })
-            };
-            let status = assemble(state, state.nodes.keys().copied().map(answer).collect());
-            let mut leaving = state.clone();
-            leaving.apply(ControlCommand::RemoveNode { node: NodeId(3), heir: None, undo: false });
-            ensure_removable(&leaving, &status, NodeId(3)).map_err(|(_, harm)| harm)
-        };
-        assert_eq!(remove_n3(&state, &[]), Ok(()), "the removal waits for a fourth node");
-        state.apply(ControlCommand::AddNode { address: "node-4:7600".into(), zone: String::new() });
-        state.apply(ControlCommand::NodeArrived(NodeId(4)));
-        assert_eq!(remove_n3(&state, &[]), Ok(()));
-        assert_eq!(remove_n3(&state, &[4]), Err(Harm::BrokenLink(NodeId(1), NodeId(4))));
-    }
 
     #[test]
     fn moving_shard_counts_only_its_actual_voters() {

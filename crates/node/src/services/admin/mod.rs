@@ -12,6 +12,7 @@ pub(crate) mod change;
 mod cluster;
 mod credits;
 pub(super) mod drain;
+pub(crate) mod evidence;
 mod history;
 pub(crate) mod members;
 mod plans;
@@ -24,6 +25,7 @@ mod status;
 mod teams;
 #[cfg(test)]
 pub(super) mod tests;
+mod turn;
 mod upgrade;
 
 use std::panic::AssertUnwindSafe;
@@ -49,6 +51,7 @@ pub use cluster::Cluster;
 use security::Security;
 use status::StatusQueries;
 pub use status::{assemble, cluster_status};
+pub use turn::Turn;
 
 use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
 use super::keys::Keys;
@@ -336,12 +339,23 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::NodeDrainRequest>,
     ) -> Result<Response<v1::NodeDrainResponse>, Status> {
-        let state = self.confirmed_state(&request).await?;
-        let v1::NodeDrainRequest { node, force } = *request.get_ref();
-        let detail = if force { "forced" } else { "" }.to_owned();
-        let pending = self.pending_entry(&request, Action::NodeDrain, NodeId(node).to_string(), detail);
-        let outcome =
-            drain::drain(&*self.cluster, &state, &request.into_inner()).await.map_err(|it| self.unless_stale(it));
+        let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
+        let (mut state, mut order) = (self.state(&request)?, *request.get_ref());
+        let (access, node) = (Access::of(request.extensions()), NodeId(order.node));
+        if access.is_authenticated() && self.cluster.me() == Some(node) && drain::is_cut_off(&*self.cluster, &state) {
+            // Nobody can confirm the caller, so it may stop this node only if no group needs it.
+            access.ensure_still_valid()?;
+            order.force = false;
+        } else {
+            state = self.confirmed_state(&request).await?;
+        }
+        let detail = if order.force { "forced" } else { "" }.to_owned();
+        let pending = self.pending_entry(&request, Action::NodeDrain, node.to_string(), detail);
+        // This node stops only after the audit entry. Without a majority, the wait for that would outlast its port.
+        let (_stopping, outcome) = match drain::drain(&*self.cluster, &state, &order, timeout).await {
+            Ok(stopping) => (stopping, Ok(())),
+            Err(refusal) => (None, Err(self.unless_stale(refusal))),
+        };
         pending.finish(self.cluster.clone(), outcome, Code::Unknown).await?;
         Ok(self.respond(v1::NodeDrainResponse {}))
     }

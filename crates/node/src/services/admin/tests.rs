@@ -51,6 +51,7 @@ pub(in crate::services) struct FakeCluster {
     /// The last audit entry that other nodes report to have applied.
     pub(super) others_last_audit_entry: Mutex<u64>,
     stops: AtomicBool,
+    turn: Turn,
     proposed: Mutex<usize>,
 }
 
@@ -88,6 +89,7 @@ pub(in crate::services) fn fake_cluster(leader: Option<NodeId>) -> Arc<FakeClust
         responses_to_lose: Mutex::default(),
         others_last_audit_entry: Mutex::default(),
         stops: AtomicBool::default(),
+        turn: Turn::default(),
         proposed: Mutex::default(),
     })
 }
@@ -148,6 +150,13 @@ impl FakeCluster {
                 let refused = Err(ProposeError::NotLeader { leader: Some(LEADER) });
                 Ok(replies::reply_to_wire(refused).encode_to_vec().into())
             }
+            Kind::Relay => {
+                let call = v1::RelayedCall::decode(body.clone()).unwrap();
+                let answer = self.answer(NodeId(call.to), call.kind(), &call.body);
+                let body = answer.map_err(|error| CallError::Remote { node, problem: error.into_problem() })?;
+                Ok(v1::PeerResponse { body, ..Default::default() }.encode_to_vec().into())
+            }
+            Kind::Clock => Ok(Bytes::new()),
             Kind::Drain => self.unless_lost(node).map(|()| Bytes::new()),
             _ => Err(CallError::Remote { node, problem: "not implemented by the fake".into() }),
         }
@@ -215,6 +224,10 @@ impl Cluster for FakeCluster {
     }
 
     fn hear_of_clients(&self, _: u64) {}
+
+    fn turn(&self) -> &Turn {
+        &self.turn
+    }
 
     fn say_it_stops(&self, stops: bool) {
         self.stops.store(stops, Ordering::Relaxed);

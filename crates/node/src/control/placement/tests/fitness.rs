@@ -69,6 +69,35 @@ fn broken_link_keeps_a_replica_away_only_from_a_node_that_stays() {
 }
 
 #[test]
+fn dead_node_is_replaced_by_any_node_that_the_leader_can_call() {
+    let removal = ControlCommand::RemoveNode { node: NodeId(3), heir: Some(NodeId(4)), undo: false };
+    for command in [removal, ControlCommand::NodeLost(NodeId(3))] {
+        for (from, to, code, moves) in [
+            (4, 2, LINK_DOWN, true),
+            (2, 4, LINK_DOWN, true),
+            (4, 1, "isolated", true),
+            (1, 4, LINK_DOWN, false),
+            (4, 2, "disk_nearly_full", false),
+        ] {
+            let mut cluster = model(1, 3);
+            cluster.join(4);
+            cluster.leaders.insert(ShardId(1), NodeId(1));
+            cluster.down.insert(NodeId(3));
+            cluster.state.apply(command.clone());
+            let mut status = cluster.status();
+            let (node, warning) = (&mut status.nodes[from - 1], v1::NodeProblem::new(code, "summary", ""));
+            (node.warnings, node.warning_details) = (vec![warning.to_string()], vec![warning]);
+            node.broken_links = vec![to];
+            let is_move = |step: &Step| matches!(step, Step::Agree(ControlCommand::PlaceShard(..)));
+            let bounds = |_: &ControlState, _| Some(quorate_core::Bounds::default());
+            let is_repaired = repair::next(&cluster.state, &status, &bounds).is_ok_and(|next| next.is_some());
+            let has_moved = is_repaired || next(&cluster.state, &status).iter().any(is_move);
+            assert_eq!(has_moved, moves, "{command:?}: n{from} cannot call n{to}, and warns of {code}");
+        }
+    }
+}
+
+#[test]
 fn leaving_node_keeps_its_leadership_if_no_successor_reaches_a_majority() {
     let mut cluster = model(3, 3);
     cluster.settle();

@@ -366,6 +366,10 @@ impl Cluster for MemoryCluster {
         unreachable!()
     }
 
+    fn turn(&self) -> &crate::services::admin::Turn {
+        unreachable!()
+    }
+
     fn say_it_stops(&self, _: bool) {}
 
     fn drain(&self) {}
