@@ -58,10 +58,10 @@ pub(crate) fn with_all_nodes(global: &Global, status: &StatusView) -> Global {
 pub(crate) fn prefer_other_nodes(global: &Global, status: &StatusView, node: &NodeView) -> Global {
     let (own, mut nodes): (Vec<_>, Vec<_>) =
         global.nodes().into_iter().partition(|named| address::is_same(named, &node.address));
-    let others = status.nodes.iter().filter(|other| other.id != node.id && other.reachable);
+    let others = status.nodes.iter().filter(|other| other.id != node.id && other.is_connected());
     let others = others.map(|other| other.address.clone()).filter(|other| !address::is_same(other, &node.address));
     nodes.extend(others.take(caps::EXTRA_ENDPOINTS));
-    let is_current = |node: &NodeView| node.version == env!("CARGO_PKG_VERSION");
+    let is_current = |node: &NodeView| node.is_connected() && node.version == env!("CARGO_PKG_VERSION");
     nodes.sort_by_key(|named| !status.nodes.iter().any(|it| is_current(it) && address::is_same(named, &it.address)));
     nodes.extend(own);
     Global { endpoints: Some(Endpoints(nodes)), ..global.clone() }

@@ -27,7 +27,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// each shard. A check would prove no more, and a viewer may not send one.
 pub(crate) async fn probe(global: &Global, status: &StatusView) -> Result<Vec<ProbeView>, Failure> {
     // Use the nodes in `status`: the configured endpoints may span several clusters, and a client could pick any.
-    let own = status.nodes.iter().filter(|node| node.reachable).map(|node| node.address.clone()).collect();
+    let own = status.nodes.iter().filter(|node| node.is_connected()).map(|node| node.address.clone()).collect();
     let client = client(&Global { endpoints: Some(Endpoints(own)), ..global.clone() }).await?;
     let Some(policy) = client.policy_defs().iter().find(|policy| policy.mode != Mode::Disabled).cloned() else {
         client.close().await;

@@ -1,6 +1,6 @@
 //! Reads the problems that nodes report, by their codes.
 //!
-//! Nodes of release 0.1.0 send only text. The fallbacks for them are the only code that depends on a node's wording.
+//! Nodes of release 0.1.0 send only text. Only their fallbacks and [`CAUSE_UNKNOWN`] depend on a node's wording.
 
 use quorate_client::admin::{NodeProblem, UnreachableCause};
 use quorate_proto::problem::{CALLS_UNDECIDED, CONNECTIONS_REFUSED};
@@ -18,6 +18,12 @@ const TIME_OR_DATA_LOST: [&str; 2] = ["time_far_behind", "entries_lost"];
 
 /// The codes of advice that callers go unserved by the cluster's fault, which makes it unhealthy too.
 const CALLERS_UNSERVED: [&str; 2] = [CALLS_UNDECIDED, CONNECTIONS_REFUSED];
+
+/// The codes of the warnings that broken links alone can cause.
+const LINK_WARNINGS: [&str; 3] = ["link_down", "isolated", "network_unstable"];
+
+/// The words in the remedy of a node that cannot tell why its callers go unserved.
+pub(super) const CAUSE_UNKNOWN: &str = "the cause is unknown";
 
 /// A warning or a piece of advice from a node.
 pub(super) struct Reported<'a> {
@@ -39,6 +45,11 @@ pub(super) fn unreachable_cause(node: &NodeView) -> UnreachableCause {
 /// Returns the node's warnings.
 pub(super) fn warnings(node: &NodeView) -> Vec<Reported<'_>> {
     read(&node.warning_details, &node.warnings)
+}
+
+/// Returns whether all of the node's warnings are of its links.
+pub(super) fn warns_only_of_links(node: &NodeView) -> bool {
+    warnings(node).iter().all(|warning| LINK_WARNINGS.contains(&warning.code))
 }
 
 /// Returns the node's advice. Its summary of the memory pressure is left out if the details have arrived.

@@ -2,7 +2,7 @@
 
 use quorate_client::admin::MembershipState;
 
-use super::node_messages::first_warning;
+use super::node_messages::{first_warning, warns_only_of_links};
 use super::wording::node_names;
 use crate::views::cluster::{NodeView, ShardView, StatusView};
 use crate::views::health::Problem;
@@ -59,9 +59,10 @@ fn no_destination(status: &StatusView, node: u64, shards: &[&ShardView]) -> Opti
     };
     let candidates: Vec<&NodeView> =
         status.nodes.iter().filter(|other| shards.iter().any(|shard| could_receive(other, shard))).collect();
-    // The cluster moves no replicas to a node that has a warning.
-    let is_ready =
-        |other: &&NodeView| other.reachable && other.standing == MembershipState::Member && other.warnings.is_empty();
+    // The cluster moves no replicas to a node that has a warning, unless it is of links and they come from a dead node.
+    let is_dead = status.unreachable().contains(&node);
+    let is_fit = |other: &NodeView| other.warnings.is_empty() || (is_dead && warns_only_of_links(other));
+    let is_ready = |other: &&NodeView| other.reachable && other.standing == MembershipState::Member && is_fit(other);
     if shards.iter().any(|shard| !shard.moving_to.is_empty()) || candidates.iter().any(is_ready) {
         return None;
     }

@@ -6,7 +6,7 @@ use super::capacity::nearly_full_shards;
 use super::groups::without_fault_tolerance;
 use super::node_messages::advice;
 use super::nodes::reported_problems;
-use super::problems::problems;
+use super::problems::{in_light_of, problems};
 use super::removal::removal_blocker;
 use super::wording::group_names;
 use super::{security, shares};
@@ -46,6 +46,7 @@ impl From<&StatusView> for HealthView {
     fn from(status: &StatusView) -> Self {
         let problems = problems(status);
         let node_advice = status.nodes.iter().flat_map(|node| reported_problems(node, advice(node)));
+        let node_advice = node_advice.filter_map(|finding| in_light_of(&problems, finding));
         let memory_advice = shares::advice(status).into_iter().chain(nearly_full_shards(status));
         let advice = without_fault_tolerance(status)
             .filter(|_| problems.is_empty())

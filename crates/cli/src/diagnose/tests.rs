@@ -19,6 +19,39 @@ fn healthy_cluster_prints_one_word() {
 }
 
 #[test]
+fn unknown_cause_is_not_reported_below_a_known_one() {
+    let unknown = "if health names no other fault, the cause is unknown: read the logs";
+    for code in ["calls_undecided", "calls_failing"] {
+        let remedies = |dead: &[u64], leader| {
+            let mut status = status(3, &[&[1, 2, 3]]);
+            dead.iter().for_each(|node| kill(&mut status, *node));
+            status.shards[0].leader = leader;
+            let (n1, finding) = (&mut status.nodes[2], v1::NodeProblem::new(code, "it decides nothing", unknown));
+            (n1.advice, n1.advice_details) = (vec![finding.to_string()], vec![finding]);
+            let health = HealthView::from(&view(status));
+            let findings = health.problems.into_iter().chain(health.advice).filter(|one| one.code == code);
+            findings.map(|one| one.what_to_do).collect::<Vec<_>>()
+        };
+        assert_eq!(remedies(&[], 1), [unknown]);
+        assert_eq!(remedies(&[3], 1), ["resolve the problems above first"]);
+        assert_eq!(remedies(&[2, 3], 0), [""; 0]);
+    }
+}
+
+#[test]
+fn partitioned_node_counts_as_down_and_is_not_called_unreachable() {
+    let mut status = status(3, &[&[1, 2, 3]]);
+    kill(&mut status, 3);
+    let (n3, warning) = (&mut status.nodes[0], v1::NodeProblem::new("partitioned", "it is cut off", "repair that"));
+    (n3.reachable, n3.problem) = (true, String::new());
+    (n3.warnings, n3.warning_details) = (vec![warning.to_string()], vec![warning]);
+    let status = view(status);
+    let codes = Vec::from_iter(problems(&status).into_iter().map(|problem| problem.code));
+    assert_eq!(codes, ["partitioned", "under_replicated"]);
+    assert_eq!(status.nodes[2].state(), "partitioned");
+}
+
+#[test]
 fn probe_finds_an_unresponsive_shard() {
     let status = view(status(3, &[&[1, 2, 3], &[2, 1, 3]]));
     let answered = |shard, us| ProbeView { shard, answered_in_us: Some(us), problem: None };

@@ -130,11 +130,12 @@ impl Admin {
     pub(super) fn attempt<'a>(
         &'a self,
         address: &'a str,
+        connected_by: Instant,
         deadline: Instant,
         request: Request<Encoded>,
     ) -> BoxFuture<'a, Option<Answer<'a>>> {
         Box::pin(async move {
-            let link = timeout_at(deadline, self.dial(address)).await.ok()?.ok()?;
+            let link = timeout_at(connected_by, self.dial(address)).await.ok()?.ok()?;
             self.send(address, link, deadline, request).await.ok()
         })
     }

@@ -458,10 +458,14 @@ async fn status_prefers_the_majority_view_over_a_partitioned_node() {
             (serve_node(&fake, 1).await, serve_node(&fake, 2).await);
         isolated.status.set(seen(hears, 0)).unwrap();
         other.status.set(seen(&[2, 3], 2)).unwrap();
-        let status = Admin::new([first, second]).unwrap().status().await.unwrap();
-        assert_eq!(status.control.and_then(|control| control.leader), Some(NodeId(2)));
-        let warned = status.nodes.iter().filter(|node| !node.warnings.is_empty()).map(|node| node.id);
-        assert_eq!(warned.collect::<Vec<_>>(), cut_off);
+        for endpoints in [[&first, &second], [&second, &first]] {
+            let status = Admin::new(endpoints).unwrap().status().await.unwrap();
+            assert_eq!(status.control.and_then(|control| control.leader), Some(NodeId(2)));
+            let warned =
+                status.nodes.iter().filter(|node| node.warning_details.iter().any(|it| it.code == "partitioned"));
+            assert_eq!(warned.map(|node| node.id).collect::<Vec<_>>(), cut_off, "{endpoints:?}");
+            assert_eq!(status.nodes[0].reachable, !cut_off.is_empty());
+        }
     }
 }
 

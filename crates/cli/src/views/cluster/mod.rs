@@ -95,9 +95,9 @@ impl StatusView {
         self.nodes.iter().any(|one| one.id == node && one.standing == MembershipState::Leaving)
     }
 
-    /// Returns the IDs of the unreachable nodes.
+    /// Returns the IDs of the nodes that the cluster cannot reach.
     pub(crate) fn unreachable(&self) -> BTreeSet<u64> {
-        self.nodes.iter().filter(|node| !node.reachable).map(|node| node.id).collect()
+        self.nodes.iter().filter(|node| !node.is_connected()).map(|node| node.id).collect()
     }
 }
 

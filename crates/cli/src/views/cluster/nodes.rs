@@ -99,9 +99,20 @@ impl NodeView {
         format!("n{} ({})", self.id, self.address)
     }
 
+    /// Returns whether the node responds to this program, but not to its cluster.
+    pub(crate) fn is_partitioned(&self) -> bool {
+        self.warning_details.iter().any(|warning| warning.code == "partitioned")
+    }
+
+    /// Returns whether the node responds to its cluster.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.reachable && !self.is_partitioned()
+    }
+
     /// Formats the node's health and membership state, such as `up` or `unreachable, leaving`.
     pub(crate) fn state(&self) -> String {
         let state = match (self.reachable, self.problem.is_empty() && self.warnings.is_empty()) {
+            (true, _) if self.is_partitioned() => "partitioned",
             (true, true) => "up",
             (true, false) => "problem",
             (false, _) => "unreachable",

@@ -1,8 +1,8 @@
 //! The status of a cluster, its nodes, shards and replicas, converted from protobuf to plain Rust types.
 
+mod partition;
 mod security;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_core::{Epoch, Index, NodeId, PolicyVersion, ShardId, ShardVersion, Stamp, Term};
@@ -71,7 +71,7 @@ pub struct NodeStatus {
     pub address: String,
     /// The node's zone, or empty if none is configured.
     pub zone: String,
-    /// Whether the node responded to this status request. If not, the fields after `problem` are empty.
+    /// Whether the node responded, to its peers or to this client. If not, the fields after `problem` are empty.
     pub reachable: bool,
     /// The reason why the node is unreachable, or empty if it is reachable.
     pub problem: String,
@@ -248,19 +248,29 @@ fn node(id: u64) -> Option<NodeId> {
 impl Admin {
     /// Returns the status of every node and shard.
     ///
-    /// A node in a minority partition reports all the others as down. So if the first node to respond knows no control
-    /// group leader, the other endpoints are queried too. If one of them knows a leader, its status is returned, with a
-    /// [warning](NodeStatus::warnings) on the partitioned nodes.
+    /// A node in a minority partition reports all the others as down, so the status is that of a node which knows the
+    /// control group's leader, if an endpoint does. If that node cannot reach another, the remaining endpoints are asked
+    /// too. A node that responds there has the [warning](NodeStatus::warnings) `partitioned`, and its replicas count as
+    /// down.
     ///
     /// # Errors
     /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if no node responds.
     pub async fn status(&self) -> Result<ClusterStatus, Error> {
         let deadline = Instant::now() + self.deadline;
+        let mut status = self.majority_status(deadline).await?;
+        if has_control_leader(&status) {
+            self.add_partitioned_nodes(&mut status, deadline).await;
+        }
+        Ok(ClusterStatus::from_proto(status))
+    }
+
+    /// Returns the status of a node that knows the control group's leader, or else of any node.
+    async fn majority_status(&self, deadline: Instant) -> Result<v1::ClusterStatusResponse, Error> {
         let call = || grpc::request(encode(rpc::admin::CLUSTER_STATUS, &v1::ClusterStatusRequest {}));
         let first = self.run_rounds(Idempotency::ReadOnly, call()).await?;
         let answered = first.address;
-        let mut first = ClusterStatus::from_proto(first.decode()?);
-        if first.has_control_leader() {
+        let mut first: v1::ClusterStatusResponse = first.decode()?;
+        if has_control_leader(&first) {
             return Ok(first);
         }
         let mut others = self.endpoints_in_order();
@@ -268,10 +278,11 @@ impl Admin {
         while let Some(address) = others.pop_front() {
             // Limit each attempt, so that a hanging node leaves time for the rest.
             let until = Instant::now() + hedge_delay(deadline, others.len());
-            let Some(Ok(other)) = self.attempt(address, until, call()).await.map(Answer::decode) else { continue };
-            let other = ClusterStatus::from_proto(other);
-            if other.has_control_leader() {
-                return Ok(other.with_partition_warnings(&first.partitioned_nodes()));
+            let Some(Ok(other)) = self.attempt(address, until, until, call()).await.map(Answer::decode) else {
+                continue;
+            };
+            if has_control_leader(&other) {
+                return Ok(other);
             }
             if first.cluster_id.is_empty() && !other.cluster_id.is_empty() {
                 first = other;
@@ -281,36 +292,15 @@ impl Admin {
     }
 }
 
+/// Returns whether the reporting node reaches a majority of the control group that has a leader.
+fn has_control_leader(status: &v1::ClusterStatusResponse) -> bool {
+    status.control.as_ref().is_some_and(|control| control.leader != 0)
+}
+
 impl ClusterStatus {
     /// Returns the ID that the next [split](super::Admin::shard_split), or the one in progress, gives to its new shard.
     pub fn next_shard(&self) -> ShardId {
         ShardId(self.shards.iter().map(|shard| shard.id.0).max().unwrap_or_default().saturating_add(1))
-    }
-
-    /// Returns whether the reporting node reaches a majority of the control group that has a leader.
-    fn has_control_leader(&self) -> bool {
-        self.control.as_ref().is_some_and(|control| control.leader.is_some())
-    }
-
-    /// Returns the reachable nodes if they are a minority of the control group's voters. Returns an empty set if they
-    /// are a majority, which merely has no leader at the moment.
-    fn partitioned_nodes(&self) -> BTreeSet<NodeId> {
-        let Some(control) = &self.control else { return BTreeSet::new() };
-        let reachable: BTreeSet<NodeId> = self.nodes.iter().filter(|node| node.reachable).map(|node| node.id).collect();
-        let voters = || control.replicas.iter().filter(|replica| replica.voter);
-        let live = voters().filter(|replica| reachable.contains(&replica.node)).count();
-        if live * 2 > voters().count() { BTreeSet::new() } else { reachable }
-    }
-
-    /// Adds a warning to each of the given nodes, which are on the minority side of a network partition.
-    fn with_partition_warnings(mut self, partitioned_nodes: &BTreeSet<NodeId>) -> Self {
-        for node in self.nodes.iter_mut().filter(|node| partitioned_nodes.contains(&node.id)) {
-            let summary = "the node is running but cannot reach a majority of the cluster";
-            let warning = v1::NodeProblem::new("partitioned", summary, "repair the network between the nodes");
-            node.warnings.push(warning.to_string());
-            node.warning_details.push(NodeProblem::from_proto(warning));
-        }
-        self
     }
 
     /// Converts a node's response. Not part of the public API: it exists for this repository's own tools.
