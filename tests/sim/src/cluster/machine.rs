@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use quorate_node::control::parts::Parts as StoreContents;
-use quorate_node::control::{COMMANDS_VERSION, ControlStore, MemoryControlStore};
+use quorate_node::control::{COMMANDS_VERSION, ControlState, ControlStore, MemoryControlStore};
 use quorate_node::disk::MemoryDisk;
 use quorate_node::disk::memory::Faults;
 use quorate_node::node::{Environment, MemberFile, Node};
@@ -94,7 +94,8 @@ pub struct NodeMachine {
     pub release: u32,
     shared: Shared,
     disk: MemoryDisk,
-    store: MemoryControlStore,
+    /// The control store, which survives a restart.
+    pub store: MemoryControlStore,
     /// The contents of the control store at each boot since the last wipe, for rollback faults.
     past_stores: Vec<StoreContents>,
     /// Each log segment as it was at the first boot that found it to be the newest, for stale-file faults.
@@ -422,6 +423,11 @@ impl NodeMachine {
         self.store = earlier.into();
         self.shared.trace.line(format_args!("the control store of machine {} is rolled back", self.machine_id));
         true
+    }
+
+    /// Returns the control state that the node has last applied and stored, also if it is down.
+    pub fn stored_state(&self) -> Option<ControlState> {
+        ControlState::from_parts(&contents(&self.store), COMMANDS_VERSION).ok().filter(ControlState::is_initialized)
     }
 
     /// Spawns `work` on the machine's runtime, or drops it if the machine is down.

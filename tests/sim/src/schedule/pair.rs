@@ -71,6 +71,12 @@ impl Pair {
         Pair { faults: faults.collect() }
     }
 
+    /// Splits the faults into the first `count` and the rest.
+    pub fn split(&self, count: usize) -> (Pair, Pair) {
+        let (first, rest) = self.faults.split_at(count);
+        (Pair { faults: first.to_vec() }, Pair { faults: rest.to_vec() })
+    }
+
     /// Returns the machine that has `trouble`, if any.
     pub fn victim_of(&self, trouble: Trouble) -> Option<MachineId> {
         self.faults.iter().find(|fault| fault.0 == trouble).map(|fault| fault.1)

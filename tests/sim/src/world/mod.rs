@@ -12,6 +12,8 @@
 
 mod bootstrap;
 mod clients;
+#[cfg(test)]
+mod command_tests;
 mod commands;
 mod forming;
 mod idempotent;

@@ -1,8 +1,10 @@
 //! Runs the theme `pairs`, in which an operator's command meets two lasting faults.
 //!
 //! ```text
-//!  faults begin ─► 15 s ─► checks are measured ─► command ─► 5 s ─► checks are measured again ─► heal
+//!  faults begin ─► 15 s ─► checks are measured ─► late faults begin ─► under 2 s ─► command ─► checks are measured ─► heal
 //! ```
+//!
+//! In half of the seeds, one fault or both are late, so that no node has noticed them when the command arrives.
 //!
 //! Two checkers require that the service is no worse afterward. `safe commands` goes by a model of the injected faults,
 //! which also knows what a full disk will do later. `stays up` goes by the clients' checks, whatever the answer was.
@@ -10,6 +12,7 @@
 use quorate_core::NodeId;
 use quorate_node::control::ControlState;
 use quorate_proto::{trailers, v1};
+use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
 use super::World;
@@ -19,11 +22,13 @@ use super::operator::{OperatorTask, Request};
 use crate::check::stays_up;
 use crate::common::coverage::Fault;
 use crate::common::layout::{MachineId, machine_of};
-use crate::schedule::pair::{Pair, Trouble, is_worse};
+use crate::schedule::pair::{Pair, Service, Trouble, is_worse};
 use crate::schedule::sickness::Symptom;
 
 /// The time for which checks are measured, before the command and after it, in microseconds.
 const MEASURE_US: i64 = 5_000_000;
+/// The longest time by which a late fault precedes the command, in microseconds.
+const LATE_US: i64 = 2_000_000;
 
 fn machines(state: &ControlState, nodes: &[NodeId]) -> Vec<MachineId> {
     nodes.iter().filter_map(|node| machine_of(&state.nodes.get(node)?.address)).collect()
@@ -72,18 +77,27 @@ impl World {
         }
         let nodes = self.node_machines();
         let pair = Pair::draw(&mut self.random, &nodes);
-        self.shared.trace.line(format_args!("the machines get {pair:?}"));
-        let duration = stays_up::GRACE_US + 2 * (MEASURE_US + ANSWER_TIMEOUT_US) + COMMAND_TIMEOUT_US + SETTLE_US;
+        let early_count = *[0, 1, 2, 2].choose(&mut self.random).expect("there are counts");
+        let (early, late) = pair.split(early_count);
+        let lead = if early_count < 2 { self.random.random_range(1..LATE_US) } else { 0 };
+        self.shared.trace.line(format_args!("the machines get {early:?}, and {lead} us before the command {late:?}"));
+        let duration =
+            stays_up::GRACE_US + 2 * (MEASURE_US + ANSWER_TIMEOUT_US) + lead + COMMAND_TIMEOUT_US + SETTLE_US;
         let end = self.now + duration;
         self.shared.observer.observations().hung_disk = pair.victim_of(Trouble::Sick(Symptom::HungDisk));
         self.shared.observer.observations().full_disk = pair.victim_of(Trouble::FullDisk);
-        for (after, action) in pair.actions(&nodes, duration) {
+        for (after, action) in early.actions(&nodes, duration) {
             self.schedule(after, action);
         }
         self.run_for(stays_up::GRACE_US);
         let window = self.now..self.now + MEASURE_US;
         self.run_for(MEASURE_US + ANSWER_TIMEOUT_US);
         let was_prompt = stays_up::served_promptly(&self.history.ops(), self.client_count(), &window).is_ok();
+        for (after, action) in late.actions(&nodes, end - self.now) {
+            self.schedule(after, action);
+        }
+        let recovered_at = if early_count < 2 { self.now + stays_up::GRACE_US } else { self.now };
+        self.run_for(lead);
 
         let before = self.control_state().expect("a node is running");
         let members = self.members(&before);
@@ -99,7 +113,8 @@ impl World {
         if !is_accepted && !would_harm(&pair, &before, request) {
             self.shared.coverage.count(Fault::HarmlessCommandRefused);
         }
-        let window = (self.now + SETTLE_US).min(end - ANSWER_TIMEOUT_US - MEASURE_US)..end - ANSWER_TIMEOUT_US;
+        let window =
+            (self.now + SETTLE_US).max(recovered_at).min(end - ANSWER_TIMEOUT_US - MEASURE_US)..end - ANSWER_TIMEOUT_US;
         self.run_for(window.end - self.now);
         let gone = (is_accepted && matches!(request, Request::Drain(_))).then_some(machine);
         self.judge_by_model(&pair, &before, gone, request);
@@ -108,12 +123,11 @@ impl World {
         self.shared.observer.observations().hung_disk = None;
         self.shared.observer.observations().full_disk = None;
         self.keeps_drained_down = false;
-        let lasted = before
-            .shards
-            .iter()
-            .all(|it| pair.service(&machines(&before, &it.replicas), None).is_some_and(|it| it.lasts));
-        // A full disk that every quorum needs may stop the service at any time.
-        if was_prompt && lasted {
+        // A full disk that every quorum needs may stop the service at any time. The first measurement has not seen what a
+        // late fault does by itself, so the model has to say that.
+        let is_due = |service: Service| service.lasts && (service.is_fast || early_count == 2);
+        let mut services = before.shards.iter().map(|it| pair.service(&machines(&before, &it.replicas), None));
+        if was_prompt && services.all(|service| service.is_some_and(is_due)) {
             self.judge(stays_up::served_promptly(&self.history.ops(), self.client_count(), &window));
         }
         // A removal may still wait, and one whose answer was lost may have started.

@@ -90,7 +90,10 @@ impl World {
     pub(super) fn may_exit(&mut self, machine_id: MachineId, why: &str) -> bool {
         // Also use the observed control state: the node that sent the rejection may be down by now.
         let seen = self.shared.observer.observations().agreed.last_key_value().map(|(_, (_, state))| Arc::clone(state));
-        let Some(state) = seen.into_iter().chain(self.control_state()).max_by_key(|state| state.epoch) else {
+        // A node may have applied an entry between the observer's last poll and a crash of all nodes.
+        let stored = self.node_machines().into_iter().filter_map(|machine| self.machines[machine].stored_state());
+        let states = seen.into_iter().chain(self.control_state()).chain(stored.map(Arc::new));
+        let Some(state) = states.max_by_key(|state| state.epoch) else {
             return false;
         };
         let id = self.shared.nodes.get(machine_id).map_or(0, |node| node.identify().node_id);

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use quorate_core::NodeId;
+use quorate_node::control::ControlCommand;
 use quorate_node::services::Cluster as _;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
@@ -101,9 +103,34 @@ fn rejected_join_is_excused_even_if_no_member_is_up() {
         assert!(world.control_state().is_none());
         let refused = "n1:7600 is n1's address, and the node there has an empty data directory";
         assert!(!world.may_exit(0, refused), "the exit is unexpected while no node is being replaced");
-        world.task = Some(OperatorTask::Replace(quorate_core::NodeId(1), 0));
+        world.task = Some(OperatorTask::Replace(NodeId(1), 0));
         assert!(world.may_exit(0, refused));
         assert!(!world.may_exit(0, "it panicked"), "a replacement excuses no other error");
+    });
+}
+
+#[test]
+fn removed_node_may_exit_although_no_poll_has_seen_its_removal() {
+    with_world(|world| {
+        bootstrap(world);
+        assert!(world.run_until(PHASE_TIMEOUT_US, |world| !world.shared.observer.observations().agreed.is_empty()));
+        let (old, new) = (NodeId(1), NodeId(2));
+        world.machines[0].stop(false);
+        world.task = Some(OperatorTask::Remove(0, old));
+        let mut state = world.machines[0].stored_state().unwrap();
+        state.apply(ControlCommand::AddNode { address: "n2:7600".into(), zone: String::new() });
+        state.apply(ControlCommand::NodeArrived(new));
+        state.apply(ControlCommand::RemoveNode { node: old, heir: None, undo: false });
+        for shard in state.shards.clone() {
+            state.apply(ControlCommand::PlaceShard(shard.id, vec![new]));
+            state.apply(ControlCommand::ShardPlaced(shard.id, vec![new]));
+        }
+        let removed = "startup failed: n1 was removed from the cluster";
+        world.machines[0].store = state.to_parts().into();
+        assert!(!world.may_exit(0, removed), "the node is still leaving");
+        state.apply(ControlCommand::ForgetNode(old));
+        world.machines[0].store = state.to_parts().into();
+        assert!(world.may_exit(0, removed));
     });
 }
 
