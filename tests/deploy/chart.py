@@ -59,7 +59,7 @@ def check_manifests() -> None:
     manifests = namespace.helm("template", "quorate", CHART, "--values", VALUES / "everything.yaml")
     expect(manifests.count("\nimmutable: true\n") == 2, "applying the rendered chart again would replace its Secrets")
     expect('replacement: "${1}/dry-run/quorate"' in manifests, "the Prometheus job is not that of the release")
-    for escrow, count in (("false", 0), ("null", 0), ("true", 3)):
+    for escrow, count in (("false", 0), ("null", 0), ("true", 2)):
         setting = f"--set=gateway.envoy.configMap=rules,gateway.envoy.escrow={escrow}"
         manifests = namespace.helm("template", "quorate", CHART, setting)
         expect(manifests.count("escrow = ") == count, f"gateway.envoy.escrow={escrow} has the wrong effect")

@@ -122,7 +122,7 @@ gateway:
     config: {}
     # A ConfigMap with such files, to use in place of `config`.
     configMap: ""
-    # Answers rules of a second, minute or hour from the leader's memory. A leader's crash then takes 2% of each limit
+    # Answers rules of a second or minute from the leader's memory. A leader's crash then takes 2% of each limit
     # until its window ends. It needs cluster version 4.
     escrow: false
     # Also serves these rules at /json on the HTTP port, where callers need no token.

@@ -300,7 +300,7 @@ async fn keys_handles_and_tokens_hold_across_gateways_and_a_failover() {
 
     let anonymous = Caller { port: gateways[0].port, headers: String::new() };
     let (status, routes) = anonymous.post_text("/check", "").await;
-    assert!(status == 404 && routes.contains("/v1/: the HTTP API"), "{status} {routes}");
+    assert!(status == 404 && routes.contains("/v1/*: the HTTP API"), "{status} {routes}");
     for route in ["check", "peek", "reserve"] {
         assert_eq!(anonymous.refused(route, &alice).await, "401 unauthenticated", "the certificate is not lent");
         assert_eq!(gateways[0].caller("qrt_guess").refused(route, &alice).await, "401 unauthenticated");

@@ -34,7 +34,8 @@ pub(crate) struct RestoreArgs {
     /// Any text not used for an earlier restore, such as the date and reason; must be the same on all nodes
     #[arg(long, value_name = "TEXT")]
     token: String,
-    /// The zone of each node, in --members order; must be the same on all nodes
+    /// The zone of each node, in --members order, or '' for none; must be the same on all nodes [default: the zone that
+    /// each address has in the backup]
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',', value_parser = trimmed)]
     zones: Vec<String>,
     /// The new cluster's name; must be the same on all nodes [default: the old cluster's]
