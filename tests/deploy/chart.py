@@ -13,10 +13,10 @@ from pathlib import Path
 from caller import Caller, caller
 from common import attempt, built_image, expect, passed, run, run_test, wait_for
 from kubernetes import HERE, INSIDE, Namespace, define_custom_resources, kubernetes, load_image
-from load import wait_until_healthy
 from manual import follow_manual
 from pipeline import Pipeline, run_pipeline
 from scheduling import check_scheduling
+from traffic import wait_until_healthy
 
 CHART = "deploy/helm/quorate"
 VALUES = HERE / "values"

@@ -9,7 +9,7 @@ from pathlib import Path
 from caller import caller
 from common import REPOSITORY, attempt, expect, passed, run, wait_for
 from kubernetes import INSIDE, MACHINE, Namespace, kubectl, load_image
-from load import Load, identities, node_ids, wait_until_healthy
+from traffic import Load, identities, node_ids, wait_until_healthy
 
 PAGE = (REPOSITORY / "docs/operations/kubernetes.md").read_text()
 

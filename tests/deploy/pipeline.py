@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from common import Json, expect, passed, wait_for
-from load import Connect, Load, Site, identities, node_ids, wait_until_healthy
+from traffic import Connect, Load, Site, identities, node_ids, wait_until_healthy
 
 VALUES = Path(__file__).resolve().parent / "values/pipeline.yaml"
 # A container that keeps exiting is restarted only every five minutes.

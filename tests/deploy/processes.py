@@ -63,12 +63,18 @@ def processes(directory: Path, namespace: str, programs: Path, images: Mapping[s
 
 def from_the_last_release(site: Processes) -> None:
     with released_chart() as chart:
-        pipeline = Pipeline(site, site.connect, chart, "replicaCount=5")
+        pipeline = Pipeline(site, site.connect, chart)
+        pipeline.scale(5)
     pipeline.chart = CHART
     with pipeline.load.step("one upgrade replaces the chart of the last release, and shrinks five nodes to three"):
         pipeline.scale(3)
     with pipeline.load.step("a rollback to that chart grows them again"):
-        pipeline.helm("rollback", "quorate", "1", *WAIT)
+        pipeline.helm("rollback", "quorate", "2", *WAIT)
+        pipeline.expect_nodes(5)
+    with pipeline.load.step("that chart's hook refuses to delete two members, and `helm rollback` frees the release"):
+        expect(site.try_helm("rollback", "quorate", "1").returncode != 0, "the rollback is not refused")
+        pipeline.expect_status("pending-rollback")
+        pipeline.helm("rollback", "quorate", *WAIT)
         pipeline.expect_nodes(5)
 
 
