@@ -31,6 +31,7 @@ http:
   routers:
     application:
       rule: PathPrefix(`/`)
+      entryPoints: [web]
       service: application
 
   services:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import sites
+import site_steps
 from deployment import (
     API_LIMIT,
     API_WINDOW_SECONDS,
@@ -230,7 +230,7 @@ FORWARD_AUTH_STEPS = [
 ]
 
 # Each of these concerns one proxy.
-SITE_STEPS = [step for steps in sites.STEPS.values() for step in steps]
+SITE_STEPS = [step for steps in site_steps.STEPS.values() for step in steps]
 
 # Each step continues with the state that the previous one has left.
 STEPS = [
@@ -254,7 +254,7 @@ def check(proxy: str, binaries: Path, port: int) -> bool:
         for step in STEPS:
             if proxy == "envoy" and step in FORWARD_AUTH_STEPS:
                 continue
-            if step in SITE_STEPS and step not in sites.STEPS.get(proxy, []):
+            if step in SITE_STEPS and step not in site_steps.STEPS.get(proxy, []):
                 continue
             name, start = f"{proxy}: {step.__name__.removeprefix(f'{proxy}_').replace('_', ' ')}", time.monotonic()
             try:

@@ -128,7 +128,7 @@ class Handler(BaseHTTPRequestHandler):
 
 
 class Deployment:
-    """Starts processes on the twelve ports from `port` on, and logs in `directory`. sites.py uses three more."""
+    """Starts processes on the twelve ports from `port` on, and logs in `directory`. Sites use three more."""
 
     def __init__(
         self, binaries: Path, directory: Path, port: int, on_exit: Callable[[Callable[[], None]], object]
@@ -137,7 +137,7 @@ class Deployment:
         self.node_addresses = [f"{HOST}:{port + offset}" for offset in range(3)]
         self.http_ports, self.grpc_ports = (port + 3, port + 4), (port + 5, port + 6)
         self.debug_ports, self.proxy_ports = (port + 7, port + 8), (port + 9, port + 10)
-        self.site_ports, self.secure_site_port = (port + 12, port + 13), port + 14
+        self.site_ports, self.second_site_port = (port + 12, port + 13), port + 14
         self.nodes: dict[str, subprocess.Popen[bytes]] = {}
         self.gateways: list[subprocess.Popen[bytes]] = []
         self.proxies: list[subprocess.Popen[bytes]] = []
