@@ -21,7 +21,7 @@ pub fn preview_to_wire(shard: &Shard, now: Stamp, command: &Assign) -> Result<(v
     let (preview, warning) = shard.preview_with_warning(now, command);
     let mut warnings = Vec::from_iter(warning.map(order_warning));
     match preview {
-        Ok(preview) if adds_unused_anchor(shard.policy_defs(), &before, &preview.after) => {
+        Ok(preview) if adds_unused_anchor(shard.policy_defs(), command, &before, &preview.after) => {
             Err(Refusal::Invalid(UNUSED_ANCHOR))
         }
         Ok(preview) => {
@@ -40,7 +40,13 @@ pub fn preview_to_wire(shard: &Shard, now: Stamp, command: &Assign) -> Result<(v
 
 /// Returns whether the key gets an anchor that neither its plan nor its scheduled one can use. One that it has already
 /// may stay, so that a subscription can pass through a plan without a calendar.
-fn adds_unused_anchor(policies: &PolicyDefs, before: &Subscription, after: &Subscription) -> bool {
+fn adds_unused_anchor(policies: &PolicyDefs, command: &Assign, before: &Subscription, after: &Subscription) -> bool {
+    // A webhook sends the anchor with every plan, and a refusal would leave the customer on the previous one.
+    if command.as_sync().is_some()
+        && policies.iter().any(|policy| !policy.plans.is_empty() && policy.algorithm.calendar().is_some())
+    {
+        return false;
+    }
     let has_calendar = |assignment: &Assignment| {
         policies.plan(&assignment.plan).any(|(policy, _)| policy.algorithm_for(assignment).calendar().is_some())
     };

@@ -57,6 +57,18 @@ async fn sync_needs_a_current_revision_and_its_dry_run_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn sync_may_send_an_anchor_with_a_plan_that_an_assignment_may_not() {
+    let (fake, api) = start();
+    fake.nodes.apply_toml(&format!("{POLICIES}[[plan]]\nname = \"flat\"\nlimits.api = {{ limit = 5 }}")).unwrap();
+    let mut change = json!({ "key": "acme", "plan": "flat", "anchor": "2026-03-15" });
+    let refused = call(&api, "plans/assign", &change).await;
+    assert!(refused.body["detail"].as_str().unwrap().contains("no policy with a calendar"), "{refused:?}");
+    change["revision"] = ok(&api, "plans/revision", &json!({ "key": "acme" })).await["revision"].take();
+    ok(&api, "plans/sync", &change).await;
+    assert_eq!(ok(&api, "plans/members", &json!({})).await["members"][0]["plan"], "flat");
+}
+
+#[tokio::test(start_paused = true)]
 async fn override_is_set_listed_and_removed() {
     let (_, api) = start();
     let new =
