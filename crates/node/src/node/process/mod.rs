@@ -87,16 +87,18 @@ fn run_boxed(config: Config, tls: NodeTls, env: Customize<'_>) -> Result<(), Fai
     let (data_dir, may_return) = (settings.data_dir.clone(), !config.forming.expected_members.is_empty());
     // This keeps the data directory locked after the node has stopped.
     let mut disk = None;
-    let done = runtime.block_on(serve(config, tls, env, &log_filter, &mut disk));
+    let mut done = runtime.block_on(serve(config, tls, env, &log_filter, &mut disk));
     // After a failure or an abandoned startup, the groups end with the runtime.
     log_filter.activate();
     // Any remaining tasks have no responses left to send, so do not wait long for them.
     runtime.shutdown_timeout(Duration::from_secs(1));
-    if may_return
-        && matches!(done, Err(Failure::Removed(_)))
-        && let Err(error) = ignore_not_found(removed::retire(&data_dir))
-    {
-        tracing::warn!(%error, "cannot delete the data of this removed node; the next start tries again");
+    if may_return && matches!(done, Err(Failure::Removed(_))) {
+        match ignore_not_found(removed::retire(&data_dir)) {
+            Ok(()) => done = Err(removed::failure()),
+            Err(error) => {
+                tracing::warn!(%error, "cannot delete the data of this removed node; the next start tries again")
+            }
+        }
     }
     quorate_http::stderr::flush();
     done
@@ -135,9 +137,14 @@ async fn serve(
     };
     let env = Environment::real(&settings.data_dir).await.map_err(|error| error.to_string())?;
     *disk = Some(env.disk.clone());
-    let is_expected = config.forming.expected_members.iter().any(|member| is_same(member, &settings.advertise));
+    let (own, others): (Vec<&str>, Vec<&str>) =
+        config.forming.expected_members.iter().map(String::as_str).partition(|one| is_same(one, &settings.advertise));
+    let mut node_config = config.clone();
     // This blocks, but nothing is served yet.
-    removed::reuse(&settings.data_dir, is_expected)?;
+    if removed::reuse(&settings.data_dir, !own.is_empty())? {
+        // Its cluster exists, so the node must not form another while these members are unreachable.
+        node_config.settings.join = [&others[..], &[settings.join.as_str()]].concat().join(",");
+    }
     let env = customize(env.with_tls(tls.clone()));
     let metrics_node = Arc::new(OnceLock::<Weak<Node>>::new());
     if let Some(metrics_listener) = metrics_listener {
@@ -152,7 +159,7 @@ async fn serve(
     memory::warn_of_shortfall(settings, env.memory);
     task::spawn(memory::release_freed());
     let node = tokio::select! {
-        node = Node::start_with_config(config.clone(), env, tls.clone()) => node?,
+        node = Node::start_with_config(node_config, env, tls.clone()) => node?,
         // Startup can wait indefinitely for free disk space. No request has been answered yet, so it is safe to
         // abandon.
         () = &mut stop_signal => {

@@ -3,8 +3,8 @@
 //! A running process cannot tell whether its removal is meant to last, because its settings are older than the removal.
 //! So it marks and wipes the directory, and exits. The next process joins only if its own settings list it.
 //!
-//! The mark is a copy of the member file, so it says nothing about another node's data. It is deleted last, so an
-//! interrupted wipe goes on at the next start.
+//! The mark is a copy of the member file, so it says nothing about another node's data. It stays until the directory has
+//! another member, so an interrupted wipe goes on at the next start, and the node never takes itself for a new one.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -33,24 +33,31 @@ fn mark(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Makes a marked `dir` an empty one, if its node `is_expected`. The caller holds the directory's lock.
+/// Wipes `dir` if it is marked, and returns whether it was. The caller holds the directory's lock.
 ///
 /// # Errors
-/// Fails if the node was removed and is not expected, or if the disk fails.
-pub(super) fn reuse(dir: &Path, is_expected: bool) -> Result<(), Failure> {
+/// Fails if the node was removed and `is_expected` is false, or if the disk fails.
+pub(super) fn reuse(dir: &Path, is_expected: bool) -> Result<bool, Failure> {
     let failed = |error: io::Error| format!("cannot reuse the data directory {}: {error}", dir.display());
     let read = |name: &str| ignore_not_found(fs::read(dir.join(name)).map(Some)).map_err(failed);
-    let Some(mark) = read(MARK)? else { return Ok(()) };
-    if read(MEMBER)?.is_none_or(|member| member == mark) {
-        wipe(dir).map_err(failed)?;
-        if !is_expected {
-            let why = "this node was removed from the cluster; it joins again once expected_members lists it";
-            return Err(Failure::Removed(why.to_owned()));
-        }
-        tracing::info!("this node was removed, but expected_members lists it, so it joins under a new ID");
+    let Some(mark) = read(MARK)? else { return Ok(false) };
+    if read(MEMBER)?.is_some_and(|member| member != mark) {
+        fs::remove_file(dir.join(MARK)).and_then(|()| File::open(dir)?.sync_all()).map_err(failed)?;
+        return Ok(false);
     }
-    fs::remove_file(dir.join(MARK)).and_then(|()| File::open(dir)?.sync_all()).map_err(failed)?;
-    Ok(())
+    wipe(dir).map_err(failed)?;
+    if !is_expected {
+        return Err(failure());
+    }
+    tracing::info!("this node was removed, but expected_members lists it, so it joins under a new ID");
+    Ok(true)
+}
+
+/// Returns the reason why a node with a marked directory ends.
+pub(super) fn failure() -> Failure {
+    let why = "this node was removed from the cluster, and has deleted its data; it joins again once it starts with its \
+               address in expected_members";
+    Failure::Removed(why.to_owned())
 }
 
 fn wipe(dir: &Path) -> io::Result<()> {
@@ -90,18 +97,20 @@ mod tests {
         assert_eq!(names(dir.path()), ["node.toml", MARK]);
         assert!(matches!(reuse(dir.path(), false), Err(Failure::Removed(_))));
         assert_eq!(names(dir.path()), ["node.toml", MARK]);
-        assert_eq!(reuse(dir.path(), true), Ok(()));
-        assert_eq!(names(dir.path()), ["node.toml"]);
+        assert_eq!([reuse(dir.path(), true), reuse(dir.path(), true)], [Ok(true), Ok(true)], "until it has joined");
+        fs::write(dir.path().join(MEMBER), "n6").unwrap();
+        assert_eq!(reuse(dir.path(), true), Ok(false));
+        assert_eq!(names(dir.path()), [MEMBER, "node.toml"]);
     }
 
     #[test]
     fn member_is_never_wiped() {
         let dir = member_directory();
         let before = names(dir.path());
-        assert_eq!(reuse(dir.path(), true), Ok(()));
+        assert_eq!(reuse(dir.path(), true), Ok(false));
         mark(dir.path()).unwrap();
         fs::write(dir.path().join(MEMBER), "n1 of a restored cluster").unwrap();
-        assert_eq!(reuse(dir.path(), true), Ok(()));
+        assert_eq!(reuse(dir.path(), true), Ok(false));
         assert_eq!(names(dir.path()), before);
     }
 
@@ -111,7 +120,7 @@ mod tests {
         mark(dir.path()).unwrap();
         fs::remove_file(dir.path().join(MEMBER)).unwrap();
         fs::remove_dir_all(dir.path().join(log::DIR)).unwrap();
-        assert_eq!(reuse(dir.path(), true), Ok(()));
-        assert_eq!(names(dir.path()), ["node.toml"]);
+        assert_eq!(reuse(dir.path(), true), Ok(true));
+        assert_eq!(names(dir.path()), ["node.toml", MARK]);
     }
 }
