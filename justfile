@@ -103,7 +103,7 @@ programs:
 # Tests the Helm chart's refusals, and grows and shrinks real nodes under load, on a real API server without Docker.
 test-chart *args: programs
     tests/deploy/refusals.py "${CARGO_TARGET_DIR:-target}/debug"
-    tests/deploy/processes.py "${CARGO_TARGET_DIR:-target}/debug" {{args}}
+    tests/deploy/shrinking.py "${CARGO_TARGET_DIR:-target}/debug" {{args}}
 
 # Runs Compose through faults, and the Helm chart on a real Kubernetes; see `tests/deploy/chart.py --help`.
 test-deploy:

@@ -35,7 +35,7 @@ function networkError(url, error, isSent) {
   const message = `cannot call ${url}: ${error.cause?.message || error.cause?.code || error.message}`;
   if (UNTRUSTED.test(code)) return new QuorateError("forbidden", message, { cause: error });
   if (code === "HPE_INVALID_CONSTANT") {
-    const advice = "use the port of the HTTP API, such as 8080, and not a node's";
+    const advice = "use the port of the HTTP API, such as 8080, and https:// if it has a certificate";
     return new QuorateError("protocol", `${message}; ${advice}`, { mayHaveCharged: true, cause: error });
   }
   return new QuorateError("unavailable", message, { mayHaveCharged: isSent, cause: error });
