@@ -176,7 +176,8 @@ def unsafe_shrink(pipeline: Pipeline) -> None:
 
 
 def policies(pipeline: Pipeline) -> None:
-    for limit in (50, 7, 50):
+    # The last limit is that of the release, or Helm would report a conflict with kubectl.
+    for limit in (5, 50, 5):
         pipeline.sync("Sync", f"policies.definitions.login.limit={limit}")
         applied = pipeline.site.quorate("policy", "get", "login")
         expect(f"limit = {limit}\n" in applied, f"the limit is not {limit}: {applied}")
