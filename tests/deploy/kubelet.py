@@ -25,6 +25,7 @@ MACHINE = "machine"
 POLL_SECONDS = 0.5
 RESTART_SECONDS = 3
 VOLUME_DELAY_SECONDS = 20
+LOG_LINES = 200
 
 
 class Api:
@@ -303,8 +304,8 @@ class Kubelet:
         try:
             yield
         except Exception:
-            for pod in list(self.pods.values())[-16:]:
-                print(f"--- {pod.name}", *pod.log.read_text().splitlines()[-20:], sep="\n")
+            for pod in {pod.name: pod for pod in list(self.pods.values())}.values():
+                print(f"--- {pod.name}", *pod.log.read_text().splitlines()[-LOG_LINES:], sep="\n")
             raise
         finally:
             is_over.set()

@@ -82,11 +82,11 @@ class Load:
     @contextmanager
     def step(self, name: str) -> Iterator[None]:
         """Runs the load during a step that must fail no check, and that ends with a healthy cluster."""
-        statuses, is_over, began = list[tuple[float, int]](), threading.Event(), time.monotonic()
+        statuses, is_over, began = list[tuple[str, int]](), threading.Event(), time.monotonic()
 
         def send(gateway: Gateway) -> None:
             while len(statuses) < MAX_CHECKS and not is_over.wait(CHECK_INTERVAL_SECONDS):
-                statuses.append((round(time.monotonic() - began, 1), self.check(gateway)))
+                statuses.append((time.strftime("%T", time.gmtime()), self.check(gateway)))
 
         with self.connect() as gateway:
             thread = threading.Thread(target=send, args=[gateway])
@@ -101,7 +101,7 @@ class Load:
                 is_over.set()
                 thread.join()
         failed = [status for status in statuses if status[1] not in (200, 429)]
-        expect(not failed, f"{name}: {len(failed)} of {len(statuses)} checks failed (second, status): {failed[:40]}")
+        expect(not failed, f"{name}: {len(failed)} of {len(statuses)} checks failed (UTC, status): {failed[:40]}")
         wrong = {key: self.granted[key] for key, asked in self.asked.items() if self.granted[key] != min(asked, LIMIT)}
         expect(not wrong, f"{name}: these keys did not get exactly their limit: {wrong}")
         passed(f"{name}: {len(statuses)} checks in {time.monotonic() - began:.0f} s, none failed")
