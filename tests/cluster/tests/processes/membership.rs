@@ -123,3 +123,16 @@ async fn one_node_gets_a_second_loses_it_again_and_is_replaced() {
     assert_eq!(cluster.ended(0).await, Some(3));
     assert_eq!(quorate("check yearly k -o json").json()["limits"][0]["remaining"], LIMIT - 8);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_without_a_majority_is_drained_although_nobody_can_confirm_the_caller() {
+    let mut cluster = Cluster::planned(3).with_tls().started();
+    let admin = cluster.init(Some(1)).await;
+    healthy(&admin).await;
+    let [survivor, other] = [member(&admin, &cluster, 0).await, member(&admin, &cluster, 1).await];
+    (1..3).for_each(|node| cluster.kill(node));
+    let refusal = admin.clone().deadline(Duration::from_secs(8)).node_drain(other, true).await.unwrap_err();
+    assert!(refusal.to_string().contains("cannot confirm that the credentials are not revoked"), "{refusal}");
+    admin.node_drain(survivor, false).await.expect("nothing depends on the node");
+    assert_eq!(cluster.ended(0).await, Some(0));
+}
