@@ -68,6 +68,10 @@ def from_the_last_release(site: Processes) -> None:
     pipeline.chart = CHART
     with pipeline.load.step("one upgrade replaces the chart of the last release, and shrinks five nodes to three"):
         pipeline.scale(3)
+    # Nodes of the last release leave their data in their claims, which only newer ones can reuse.
+    pipeline.grow()
+    with pipeline.load.step("the new nodes leave empty claims"):
+        pipeline.scale(3)
     with pipeline.load.step("a rollback to that chart grows them again"):
         pipeline.helm("rollback", "quorate", "2", *WAIT)
         pipeline.expect_nodes(5)
