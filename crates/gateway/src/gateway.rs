@@ -1,5 +1,6 @@
 //! Assembles the gateway from its settings, and runs it until it is told to stop.
 
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -25,7 +26,7 @@ use crate::settings::Settings;
 use crate::traces::Traces;
 use crate::{caps, metrics, open_listener, process};
 
-/// Serves until SIGTERM or SIGINT. A second signal skips the rest of the shutdown.
+/// Serves until SIGTERM or SIGINT. A second signal skips the rest of the shutdown. Fails if that loses any of Envoy's reports.
 pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let mut signals = Signals::new()?;
     let (recorder, health, dialects) = (metrics::install(), Health::new().await, settings.dialects());
@@ -88,6 +89,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     }
 
     tracing::info!("stopping");
+    let lost_before = rls.lost_reports();
     health.set(false).await;
     notify("STOPPING=1");
     let shut_down = async {
@@ -107,7 +109,13 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
         () = Box::pin(shut_down) => tracing::info!("stopped"),
         () = signals.next() => tracing::warn!("stopped at once by a second signal"),
     }
-    Ok(())
+    match rls.queued_reports() + rls.lost_reports() - lost_before {
+        0 => Ok(()),
+        lost => {
+            let why = io::Error::other("the cluster has not confirmed them; correct the usage from Envoy's access log");
+            Err(Error::io(format!("record {lost} of Envoy's reports and settlements"))(why))
+        }
+    }
 }
 
 #[expect(clippy::disallowed_methods, reason = "the gateway is not simulated")]

@@ -1,7 +1,7 @@
 //! Finds the key under which a gateway or middleware counts a secret, from its plain text.
 //!
-//! Only the gateway's rules say which values are hashed. So a hashed form is chosen only if the cluster has state for it, which
-//! nothing but that hashing can have caused. Any weaker evidence gives a warning.
+//! Only the gateway's rules say which values are hashed. So a hashed form is chosen only if the cluster has state for it or
+//! has counted it lately, which nothing but that hashing can have caused. Any weaker evidence leaves a doubt.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,7 @@ use futures::future::join_all;
 use percent_encoding::percent_decode_str;
 use quorate_client::ErrorKind;
 use quorate_client::admin::KeyReport;
-use quorate_client::identity::envoy::{SHORT_KEY_BYTES, hashed, shortened};
+use quorate_client::identity::envoy::{SHORT_KEY_BYTES, hashed, is_secret_name, shortened};
 
 use super::clients::admin;
 use super::keys::{HINT_TIMEOUT, active_keys, has_own_state, has_own_usage};
@@ -29,6 +29,8 @@ pub(crate) struct Found {
     /// The form that the command should use in place of the key.
     pub(crate) hashed: Option<String>,
     pub(crate) warning: Option<String>,
+    /// The form that callers may be counted under instead, if the cluster does not show which one they are.
+    pub(crate) doubt: Option<String>,
 }
 
 /// Looks for the form of `key` with hashes in place of its secrets. `key` itself may have state from before its rule hashed it,
@@ -42,41 +44,88 @@ pub(crate) async fn hashed_key(
     let Ok(admin) = admin(global).map(|admin| admin.deadline(global.timeout.min(HINT_TIMEOUT))) else {
         return Found::default();
     };
-    let reports = async |key: &str| {
-        let key = if is_descriptor(key) { shortened(key.to_owned(), SHORT_KEY_BYTES) } else { key.to_owned() };
-        admin.explain(&key, policy).await.map(|explanation| explanation.policies)
-    };
-    let mut forms = forms(key);
+    let reports = async |key: &str| admin.explain(&counted(key), policy).await.map(|explanation| explanation.policies);
+    let forms = forms(key);
     let (plain, others) = tokio::join!(reports(key), join_all(forms.iter().map(|form| reports(form))));
     let plain = plain.unwrap_or_default();
-    let warn = |warning| Found { hashed: None, warning: Some(warning) };
-    if let Some(at) = others.iter().position(|reports| reports.iter().flatten().any(is_known)) {
-        let form = forms.swap_remove(at);
+    let choose = |form: &String| {
         if plain.iter().any(is_meant) {
-            return warn(format!("the command applies to the plain key, and not to its hashed form {}", quoted(&form)));
+            let warning = format!("the command applies to the plain key, and not to its hashed form {}", quoted(form));
+            return Found { warning: Some(warning), ..Found::default() };
         }
         let warning =
             plain.iter().any(is_known).then(|| "the plain key has state too, which stays as it is".to_owned());
-        return Found { hashed: Some(form), warning };
+        Found { hashed: Some(form.clone()), warning, doubt: None }
+    };
+    if let Some(at) = others.iter().position(|reports| reports.iter().flatten().any(is_known)) {
+        return choose(&forms[at]);
     }
     if let Some(error) = others.into_iter().find_map(Result::err) {
         // A token that may not look would otherwise get this warning for every ordinary key.
-        if error.kind().is_unavailable() || error.kind() == ErrorKind::Forbidden && is_descriptor(key) {
-            return warn(format!(
-                "cannot look for a hashed form of the key, so the command applies to its plain text: {error}"
-            ));
-        }
-        return Found::default();
+        let is_relevant = error.kind().is_unavailable() || error.kind() == ErrorKind::Forbidden && is_descriptor(key);
+        let warning = is_relevant.then(|| {
+            format!("cannot look for a hashed form of the key, so the command applies to its plain text: {error}")
+        });
+        return Found { hashed: None, warning, doubt: doubt(key, Seen::Never, &[]) };
     }
     if !is_descriptor(key) && plain.iter().any(has_own_usage) {
         return Found::default();
     }
-    like_others(key, &active_keys(global, policy).await).map_or_else(Found::default, |form| {
-        warn(format!(
+    let active = active_keys(global, policy).await;
+    if let Some(form) = forms.iter().find(|form| active.contains(&counted(form))) {
+        return choose(form);
+    }
+    let is_used = |report: &KeyReport| report.denials > 0 || has_own_usage(report);
+    let seen = if plain.iter().any(is_used) || active.contains(&counted(key)) {
+        Seen::InUse
+    } else if plain.iter().any(is_known) {
+        Seen::Stored
+    } else {
+        Seen::Never
+    };
+    let warning = like_others(key, &active).map(|form| {
+        format!(
             "the command applies to the plain key, but active keys like it look hashed; if they are, use {}",
             quoted(&form)
-        ))
+        )
+    });
+    Found { hashed: None, warning, doubt: doubt(key, seen, &active) }
+}
+
+/// The cluster's knowledge of a key as it was typed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Seen {
+    Never,
+    /// It has something that an operator may have set, such as an override.
+    Stored,
+    /// Callers are counted under it.
+    InUse,
+}
+
+/// Returns the form that `key` may be counted under, given that the cluster knows none of its hashed forms.
+fn doubt(key: &str, seen: Seen, active: &[String]) -> Option<String> {
+    // Usage of the plain key can date from before its rule hashed it, so the other keys outweigh that.
+    let like_others = like_others(key, active).filter(|_| is_descriptor(key) || seen == Seen::Never);
+    like_others.or_else(|| match seen {
+        Seen::InUse => None,
+        Seen::Stored => with_secrets_hashed(key, false),
+        Seen::Never => with_secrets_hashed(key, false).or_else(|| with_secrets_hashed(key, true)),
     })
+}
+
+/// Returns `key` with the values hashed whose names suggest a secret, if it has any. A value that looks like a hash is a
+/// secret only if `takes_hex`.
+pub(super) fn with_secrets_hashed(key: &str, takes_hex: bool) -> Option<String> {
+    let is_secret =
+        |(name, value): (&str, &str)| is_secret_name(name) && !value.is_empty() && (takes_hex || !is_hash(value));
+    let secrets = key.split('|').enumerate().map(|(at, part)| at > 0 && part.split_once('=').is_some_and(is_secret));
+    let secrets: Vec<bool> = secrets.collect();
+    secrets.contains(&true).then(|| with_hashes(key, |at| secrets[at]))
+}
+
+/// Returns `key` in the length that a gateway counts it in by default.
+fn counted(key: &str) -> String {
+    if is_descriptor(key) { shortened(key.to_owned(), SHORT_KEY_BYTES) } else { key.to_owned() }
 }
 
 /// Returns whether the cluster holds anything for the key.
@@ -88,7 +137,7 @@ pub(crate) fn is_known(report: &KeyReport) -> bool {
         || report.credits.is_some_and(|balance| balance != 0)
 }
 
-pub(super) fn is_hash(text: &str) -> bool {
+fn is_hash(text: &str) -> bool {
     text.len() == 32 && text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
 }
 
@@ -97,7 +146,7 @@ fn is_descriptor(key: &str) -> bool {
 }
 
 /// Returns `key` with the values hashed whose positions among its parts `is_secret` selects.
-pub(super) fn with_hashes(key: &str, is_secret: impl Fn(usize) -> bool) -> String {
+fn with_hashes(key: &str, is_secret: impl Fn(usize) -> bool) -> String {
     let parts = key.split('|').enumerate().map(|(at, part)| match part.split_once('=') {
         // A key has its values percent-encoded, and the gateway hashes what Envoy has sent.
         Some((name, value)) if is_secret(at) => {
@@ -151,6 +200,17 @@ mod tests {
         assert_eq!(forms("p|d|a=abc|b=abc")[..3], expected);
         assert_eq!(forms("d|a=%61bc")[..2], [format!("d|a={ABC}"), format!("d|a={}", hashed("%61bc"))]);
         assert_eq!(forms(&"|a=b".repeat(200)).len(), ENTRIES + 1);
+    }
+
+    #[test]
+    fn possible_secret_is_in_doubt_unless_callers_are_counted_under_it() {
+        let (form, hashed_twice) = (format!("d|token={ABC}"), format!("d|token={}", hashed(ABC)));
+        let doubts = |key| [Seen::Never, Seen::Stored, Seen::InUse].map(|seen| doubt(key, seen, &[]));
+        assert_eq!(doubts("d|token=abc"), [Some(form.clone()), Some(form.clone()), None]);
+        assert_eq!(doubts(&form), [Some(hashed_twice), None, None]);
+        assert_eq!(doubts("d|user=abc"), [None, None, None]);
+        let other = format!("d|user={}", "0".repeat(32));
+        assert_eq!(doubt("d|user=abc", Seen::InUse, &[other]), Some(format!("d|user={ABC}")));
     }
 
     #[test]

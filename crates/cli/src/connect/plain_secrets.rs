@@ -2,13 +2,15 @@
 //!
 //! Every text here names such a key by its hashed form.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate_client::admin::{Admin, NewOverride};
-use quorate_client::identity::envoy::{SHORT_KEY_BYTES, is_secret_name, is_shortened, shortened};
+use quorate_client::identity::envoy::{SHORT_KEY_BYTES, is_shortened, shortened};
 use quorate_core::Override;
 
-use super::hashed_keys::{is_hash, with_hashes};
+use super::hashed_keys::{is_known, with_secrets_hashed};
 use crate::exit::{Code, Failure};
 use crate::key_spelling::quoted;
 use crate::views::health::Problem;
@@ -17,39 +19,37 @@ use crate::views::health::Problem;
 const PLAIN_SECRET: &str = "override_on_plain_secret";
 /// The longest time that health spends on the search.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most overrides on values that look like hashes for which health looks up the hashed key.
+const HEX_LOOKUPS: usize = 256;
 
-/// Returns the key under which a gateway counts the descriptor `key` by default, if that is another one.
-fn hashed_form(key: &str) -> Option<String> {
-    let is_plain_secret = |part: &str| {
-        part.split_once('=').is_some_and(|(name, value)| is_secret_name(name) && !value.is_empty() && !is_hash(value))
-    };
-    let secrets: Vec<bool> = key.split('|').enumerate().map(|(at, part)| at > 0 && is_plain_secret(part)).collect();
-    let longest = key.len().max(SHORT_KEY_BYTES);
-    secrets.contains(&true).then(|| shortened(with_hashes(key, |at| secrets[at]), longest))
+/// Returns the key under which a gateway counts the descriptor `key` by default, if that is another one. A value that looks
+/// like a hash is a secret only if `takes_hex`.
+fn hashed_form(key: &str, takes_hex: bool) -> Option<String> {
+    Some(shortened(with_secrets_hashed(key, takes_hex)?, key.len().max(SHORT_KEY_BYTES)))
 }
 
-fn advice(policy: &str, key: &str) -> Option<Problem> {
-    let hashed = quoted(&hashed_form(key)?);
+/// Returns the advice for an override on `key`, whose form `hashed` has one too if it `is_copied`.
+fn advice(policy: &str, key: &str, hashed: &str, is_copied: bool) -> Problem {
+    let hashed = quoted(hashed);
+    let command = format!("quorate override hash {policy} {hashed}");
     let (subject, remedy) = if is_shortened(key) {
-        (
-            "a shortened key".to_owned(),
-            "set it again with the hash from `quorate keys hash`, and remove the old one".to_owned(),
-        )
+        ("a shortened key", "set it again with the hash from `quorate keys hash`, and remove the old one".to_owned())
+    } else if is_copied {
+        (&*hashed, format!("run `{command} --remove-plain` once all gateways hash it"))
     } else {
-        (hashed.clone(), format!("run `quorate override hash {policy} {hashed}`"))
+        (&*hashed, format!("run `{command}`"))
     };
-    Some(Problem::new(
+    let effect = if is_copied { "as well as on its hash" } else { "and does not apply where that is hashed" };
+    Problem::new(
         PLAIN_SECRET,
-        format!(
-            "the override of {subject} under {policy} is set on a plain secret, and does not apply where that is hashed"
-        ),
+        format!("the override of {subject} under {policy} is set on a plain secret, {effect}"),
         format!("unless its rule has hash_value: false, {remedy}"),
-    ))
+    )
 }
 
 /// Returns advice for each override on a plain secret, as far as the cluster lists them in time.
 pub(crate) async fn plain_secret_advice(admin: &Admin) -> Vec<Problem> {
-    let mut found = Vec::new();
+    let (mut overridden, mut secrets, mut hex) = (HashSet::new(), Vec::new(), Vec::new());
     let search = async {
         // A gateway with rules for Envoy needs these policies.
         if !admin.policies().list().await.ok()?.iter().any(|policy| policy.name.starts_with("envoy/")) {
@@ -58,21 +58,52 @@ pub(crate) async fn plain_secret_advice(admin: &Admin) -> Vec<Problem> {
         let mut token = None::<String>;
         loop {
             let page = admin.override_page(None, token.as_deref()).await.ok()?;
-            found.extend(page.items.iter().filter_map(|item| advice(&item.policy, &item.value.key)));
-            let Some(next) = page.next else { return Some(()) };
-            token = Some(next);
+            for item in &page.items {
+                let (policy, key) = (&item.policy, &item.value.key);
+                if let Some(hashed) = hashed_form(key, false) {
+                    secrets.push((policy.clone(), key.clone(), hashed));
+                } else if let Some(hashed) = hashed_form(key, true) {
+                    hex.push((policy.clone(), key.clone(), hashed));
+                }
+                overridden.insert((policy.clone(), key.clone()));
+            }
+            token = page.next;
+            if token.is_none() {
+                break;
+            }
         }
+        // Nobody sends a hash as a secret. So if the cluster knows the hash of such a value, the value is a secret.
+        let lookups =
+            hex.iter().take(HEX_LOOKUPS).map(|(policy, _, hashed)| admin.explain(hashed, Some(policy.as_str())));
+        let explained = join_all(lookups).await;
+        for (candidate, explained) in hex.iter().zip(explained) {
+            if explained.is_ok_and(|explained| explained.policies.iter().any(is_known)) {
+                secrets.push(candidate.clone());
+            }
+        }
+        Some(())
     };
     let _ = tokio::time::timeout(SEARCH_TIMEOUT, search).await;
+    let mut found = Vec::new();
+    for (policy, key, hashed) in secrets {
+        found.push(advice(&policy, &key, &hashed, overridden.contains(&(policy.clone(), hashed.clone()))));
+    }
     found.sort_by(|one, other| one.problem.cmp(&other.problem));
     found
 }
 
-/// Moves the override whose key has the form `hashed` to that form. An override that is already there stays. It is safe to repeat
-/// after an error.
-pub(crate) async fn move_to_hash(admin: &Admin, policy: &str, hashed: &str) -> Result<(), Failure> {
+/// Copies the override whose key has the form `hashed` to that form, unless one is already there. The original stays for gateways
+/// that do not hash yet, unless `removes_plain`. It is safe to repeat after an error.
+pub(crate) async fn move_to_hash(
+    admin: &Admin,
+    policy: &str,
+    hashed: &str,
+    removes_plain: bool,
+) -> Result<(), Failure> {
     let all = admin.override_list(Some(policy)).await?;
-    let is_plain_form = |key: &str| !is_shortened(key) && hashed_form(key).is_some_and(|form| form == hashed);
+    let has_form =
+        |key: &str| hashed_form(key, false).or_else(|| hashed_form(key, true)).is_some_and(|form| form == hashed);
+    let is_plain_form = |key: &str| !is_shortened(key) && has_form(key);
     let Some(plain) = all.iter().map(|one| &one.value).find(|value| is_plain_form(&value.key)) else {
         let text = format!(
             "no override under {policy} has a plain secret with this hashed key; `quorate cluster health` lists those that do"
@@ -84,7 +115,9 @@ pub(crate) async fn move_to_hash(admin: &Admin, policy: &str, hashed: &str) -> R
         hashed.clone_into(&mut moved.key);
         admin.override_set(NewOverride::of(policy, moved)).await?;
     }
-    admin.override_remove(policy, &plain.key).await?;
+    if removes_plain {
+        admin.override_remove(policy, &plain.key).await?;
+    }
     Ok(())
 }
 
@@ -96,18 +129,21 @@ mod tests {
 
     #[test]
     fn only_plain_values_of_recognized_names_are_hashed() {
-        assert_eq!(hashed_form("eu|d|user=abc|api_key=%61bc"), Some(format!("eu|d|user=abc|api_key={ABC}")));
+        assert_eq!(hashed_form("eu|d|user=abc|api_key=%61bc", false), Some(format!("eu|d|user=abc|api_key={ABC}")));
         for key in ["token=abc", "d|user=abc", "d|token=", &format!("d|token={ABC}")] {
-            assert_eq!(hashed_form(key), None, "{key}");
+            assert_eq!(hashed_form(key, false), None, "{key}");
         }
     }
 
     #[test]
     fn advice_has_the_command_and_no_secret() {
-        let text = advice("envoy/day", "d|token=abc").unwrap().to_string();
+        let advice =
+            |key: &str, is_copied| advice("envoy/day", key, &hashed_form(key, false).unwrap(), is_copied).to_string();
+        assert!(advice("d|token=abc", true).contains("' --remove-plain` once all gateways hash it"));
+        let text = advice("d|token=abc", false);
         assert!(text.ends_with(&format!("`quorate override hash envoy/day 'd|token={ABC}'`")) && !text.contains("abc"));
         let long = shortened(format!("d|token={}", "abc".repeat(99)), SHORT_KEY_BYTES);
-        let text = advice("envoy/day", &long).unwrap().to_string();
+        let text = advice(&long, false);
         assert!(text.contains("set it again") && !text.contains("abc"), "{text}");
     }
 }

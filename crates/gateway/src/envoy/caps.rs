@@ -59,6 +59,8 @@ pub(super) const REPORT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which the cluster recognizes a repeated report. It outlasts the last attempt, also if a shard's time is
 /// catching up.
 pub(super) const REPORT_REQUEST_TTL: Duration = Duration::from_secs(150);
+/// The time for which a gateway that stops waits for its queue: an outage of 30 s, an election, and the sending.
+pub(super) const REPORT_DRAIN_TIMEOUT: Duration = Duration::from_secs(45);
 /// The time between two looks at the queue while the gateway stops.
 pub(super) const REPORT_DRAIN_INTERVAL: Duration = Duration::from_millis(20);
 

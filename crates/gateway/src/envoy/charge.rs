@@ -5,6 +5,7 @@
 //! 1. Earlier reservations are settled, and negative hits are given back.
 //! 2. All hits are checked or reserved. Those that deny the request by themselves go together, 16 to a call.
 //! 3. A report that did not fit is counted past the limit. Under a named policy, [`Reports`] takes both steps for it.
+//!    A report at the default cost is only peeked at in step 2, and is recorded now unless another hit has denied the request.
 //! 4. If the request is denied or fails, its other charges are rolled back. If it is admitted, shadow and quota hits that
 //!    did not fit are counted past the limit, and shadow hits that were only peeked at within the allowance.
 //!
@@ -89,7 +90,7 @@ pub(super) async fn in_steps(
     let is_metered = |hit: &&mut Hit| hit.action == Action::Meter && (is_admitted || hit.is_past_use());
     join_all(requested.hits.iter_mut().filter(is_metered).map(|hit| count_within_allowance(client, hit))).await;
     if !is_admitted {
-        steps.refund(&mut requested.hits).await;
+        steps.refund(&mut requested.hits, is_denied).await;
         share_outcomes(&mut requested.hits);
         count_first_denials(client, &requested.hits).await;
     } else {
@@ -172,7 +173,12 @@ impl<'a> Steps<'a> {
             self.failure.get_or_insert(error);
         }
 
-        let (durable, others): (Vec<usize>, Vec<usize>) = round.iter().partition(|at| hits[**at].is_durable());
+        // A flood of denied requests must not take request IDs, so a report that a denial would undo waits for the others.
+        let has_others = hits.iter().filter(|hit| hit.same_as.is_none()).count() > 1;
+        let is_postponed = |at: &usize| has_others && hits[*at].action == Action::ReportWithinLimit;
+        let postponed: Vec<usize> = round.iter().copied().filter(is_postponed).collect();
+        let (durable, others): (Vec<usize>, Vec<usize>) =
+            round.iter().partition(|at| hits[**at].is_durable() && !is_postponed(at));
         let [checks, reserving] = [false, true]
             .map(|reserves| self.groups(hits, others.iter().filter(|at| hits[**at].reserve.is_some() == reserves)));
         let reserve = |group: &Vec<usize>| {
@@ -183,12 +189,8 @@ impl<'a> Steps<'a> {
         let checked = client.check_many(checks.iter().map(|group| to_check(hits, group))).into_future();
         let recorded = join_all(durable.iter().map(|at| self.reports.record(&hits[*at])));
         let (checked, reserved, recorded) = join3(checked, join_all(reserving.iter().map(reserve)), recorded).await;
-        for (at, (result, reset_after)) in durable.into_iter().zip(recorded) {
-            record(&mut hits[at], result.as_ref(), true);
-            if let (Some(outcome), Some(reset_after)) = (&mut hits[at].outcome, reset_after) {
-                lengthen_wait(outcome, reset_after);
-            }
-            self.failure = self.failure.take().or(result.map(drop).or_else(unless_denial).err());
+        for (at, recorded) in durable.into_iter().zip(recorded) {
+            self.take_report(&mut hits[at], at, recorded);
         }
         let results = checked.into_iter().map(|result| result.map(|decision| (decision, None))).chain(reserved);
         for (group, result) in checks.into_iter().chain(reserving).zip(results) {
@@ -204,6 +206,7 @@ impl<'a> Steps<'a> {
                 other => self.failure = self.failure.take().or(other.map(drop).or_else(unless_denial).err()),
             }
         }
+        self.record_postponed(hits, postponed).await;
 
         // A later hit on the same counter must see a shadow or quota hit that did not fit, so that cannot wait for step 4.
         for &at in round {
@@ -220,8 +223,43 @@ impl<'a> Steps<'a> {
         join_all(reports.map(|(_, hit)| count_past_limit(client, hit))).await;
     }
 
-    async fn refund(&mut self, hits: &mut [Hit]) {
-        let grants = std::mem::take(&mut self.grants);
+    /// Records the reports at the default cost that have only been peeked at.
+    async fn record_postponed(&mut self, hits: &mut [Hit], mut postponed: Vec<usize>) {
+        if !self.admits_all && hits.iter().any(|hit| !hit.is_quota && hit.is_refused()) {
+            // Only a check counts as a denial of the key, and starts its block.
+            postponed.retain(|at| hits[*at].is_refused());
+        } else if self.failure.is_some() {
+            return postponed.into_iter().for_each(|at| self.reports.defer(&hits[at]));
+        }
+        let recorded = join_all(postponed.iter().map(|at| self.reports.record(&hits[*at]))).await;
+        for (at, recorded) in postponed.into_iter().zip(recorded) {
+            self.take_report(&mut hits[at], at, recorded);
+        }
+    }
+
+    /// Stores the result of [`Reports::record`] for `hit`, whose position is `at`.
+    fn take_report(
+        &mut self,
+        hit: &mut Hit,
+        at: usize,
+        (result, reset_after): (Result<Decision, Error>, Option<Duration>),
+    ) {
+        record(hit, result.as_ref(), true);
+        if let (Some(outcome), Some(reset_after)) = (&mut hit.outcome, reset_after) {
+            lengthen_wait(outcome, reset_after);
+        }
+        match result {
+            Ok(decision) if decision.allowed && hit.action == Action::ReportWithinLimit => {
+                self.grants.push(Grant { group: vec![at], decision, reserved: None });
+            }
+            other => self.failure = self.failure.take().or(other.map(drop).or_else(unless_denial).err()),
+        }
+    }
+
+    /// Rolls back the charges of a request that is denied or has failed. A failure leaves the reports recorded.
+    async fn refund(&mut self, hits: &mut [Hit], is_denied: bool) {
+        let mut grants = std::mem::take(&mut self.grants);
+        grants.retain(|grant| is_denied || !hits[grant.group[0]].is_durable());
         let refund = async |Grant { group, decision, reserved }| match reserved {
             Some(reserved) => (group, reserved.refund(self.limits()).await),
             None => (group, self.client.refund(decision).rollback().await),
@@ -295,7 +333,7 @@ async fn count_within_allowance(client: &Client, hit: &mut Hit) {
     }
     // Parallel hits may have taken the allowance. A check could then start a block, and an adjustment spend credits.
     let counted = match outcome.credits {
-        None => adjust(client, hit, hit.cost.cast_signed()).await.map(|_| true),
+        None => add_within(client, hit, outcome.limit).await,
         Some(_) if hit.terms.may_block => Ok(false),
         Some(_) => {
             let check = client.check(hit.limit.policy(), &*hit.key).cost(hit.cost).leave(balance);
@@ -308,6 +346,16 @@ async fn count_within_allowance(client: &Client, hit: &mut Hit) {
         Err(error) => log_failure("a hit in shadow mode was not counted", &error),
     }
     hit.outcome = Some(outcome);
+}
+
+/// Adds the cost of `hit` to its counter, and takes it back if it has not fit `limit`. Returns whether it stays counted.
+async fn add_within(client: &Client, hit: &Hit, limit: u64) -> Result<bool, Error> {
+    let after = adjust(client, hit, hit.cost.cast_signed()).await?;
+    if after.used.saturating_add(hit.floor.of(limit)) <= limit {
+        return Ok(true);
+    }
+    let taken_back = adjust(client, hit, -hit.cost.cast_signed()).await;
+    Ok(taken_back.inspect_err(|error| log_failure("a hit in shadow mode stays counted past its limit", error)).is_err())
 }
 
 fn adjust<'a>(client: &'a Client, hit: &'a Hit, units: i64) -> Adjust<'a> {
@@ -333,7 +381,8 @@ fn to_check<'a>(hits: &'a [Hit], group: &[usize]) -> CheckSpec<'a> {
         // Envoy cannot delay a request, so a leaky bucket must not queue it.
         check = check.max_delay(Duration::ZERO);
     }
-    if members().all(|hit| is_peek(hit) || matches!(hit.action, Action::Meter | Action::Tally | Action::Predict)) {
+    let is_counted_apart = |hit: &Hit| matches!(hit.action, Action::Meter | Action::Tally | Action::ReportWithinLimit);
+    if members().all(|hit| is_peek(hit) || is_counted_apart(hit) || hit.action == Action::Predict) {
         check.peek()
     } else {
         check

@@ -41,7 +41,7 @@ impl Cost {
 /// The properties of a descriptor's limit that give its cost a meaning.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Terms {
-    /// The rule's `past_use`, or else the gateway's setting.
+    /// The rule's `past_use`, or else the gateway's setting. Under a unit, only a setting of `true` counts.
     pub(super) past_use: Option<bool>,
     pub(super) reserves: bool,
     pub(super) names_policy: bool,
@@ -60,7 +60,7 @@ pub(super) enum Action {
     Charge,
     /// Counts the cost in any case, even past the limit.
     Report,
-    /// Counts the cost if it fits, if need be after an outage.
+    /// Counts the cost if it fits and the request is not denied, if need be after an outage.
     ReportWithinLimit,
     /// Counts nothing, and asks whether the key has run out.
     Ask,

@@ -41,7 +41,7 @@ use quorate_client::Client;
 use quorate_client::admin::Admin;
 use quorate_client::limits::Limits;
 use quorate_http::throttle::Throttle;
-use quorate_http::unserved::{NotServed, Reason};
+use quorate_http::unserved::NotServed;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
@@ -202,9 +202,20 @@ impl Rls {
         self.0.reports.queued()
     }
 
-    /// Waits up to `timeout` for the charges that have outlived their calls. Call it once no more calls arrive.
+    /// Returns the number of reports and settlements that have been given up.
+    pub(crate) fn lost_reports(&self) -> usize {
+        self.0.reports.lost()
+    }
+
+    /// Waits for the charges that have outlived their calls: up to `timeout`, but at least long enough for an outage of 30 s.
+    /// Call it once no more calls arrive.
     pub async fn finish(&self, timeout: Duration) {
+        let timeout = timeout.max(caps::REPORT_DRAIN_TIMEOUT);
         let until = Instant::now() + timeout;
+        if self.queued_reports() > 0 {
+            let reports = self.queued_reports();
+            tracing::warn!(reports, "waiting up to {timeout:?} for the cluster to confirm the queued reports");
+        }
         while self.queued_reports() > 0 || self.0.steps.available_permits() < caps::DESCRIPTORS_IN_STEPS {
             if Instant::now() >= until {
                 let reports = self.queued_reports();
@@ -230,6 +241,8 @@ impl Rls {
     async fn charge(&self, request: &RateLimitRequest) -> Result<RequestLimits, CallError> {
         let Shared { settings, client, config, stats, reports, .. } = &*self.0;
         let mut requested = RequestLimits::new(request, config.load().as_deref(), settings, stats, client)?;
+        // Their policy may be about to arrive. Otherwise the queue counts them as lost.
+        reports.defer_all(&requested.missing);
         let admits_all = settings.shadow_mode;
         if charge::is_one_check(&requested, admits_all) {
             charge::at_once(client, &mut requested.hits).await?;
@@ -242,8 +255,7 @@ impl Rls {
         }
         let calls = requested.hits.len() + requested.settlements.iter().map(Settlement::len).sum::<usize>();
         let Ok(permits) = self.0.steps.clone().try_acquire_many_owned(calls as u32) else {
-            let sent = requested.hits.iter().filter(|hit| hit.same_as.is_none());
-            sent.filter(|hit| hit.is_durable()).for_each(|hit| reports.defer(hit));
+            reports.defer_all(&requested.hits);
             return Err(CallError::Overloaded);
         };
         let shared = Arc::clone(&self.0);
@@ -279,8 +291,8 @@ impl RateLimitService for Rls {
             status
         })?;
         let mut response = Response::new(answer.response);
-        if answer.is_degraded {
-            response.extensions_mut().insert(NotServed::new(Reason::Unavailable, ""));
+        if let Some(reason) = answer.unserved {
+            response.extensions_mut().insert(NotServed::new(reason, ""));
         }
         if response.get_ref().overall_code() == proto::Code::OverLimit {
             response.extensions_mut().insert(Denied);

@@ -35,7 +35,10 @@ impl Rls {
             };
             if !survey.unknown.is_empty() && survey.unknown != warned.unknown {
                 let policies = &survey.unknown;
-                tracing::warn!(?policies, "rules name policies that do not exist; their calls fail until they do");
+                tracing::warn!(
+                    ?policies,
+                    "rules name policies that do not exist; those rules limit nothing until they do"
+                );
             }
             warned.unknown = survey.unknown;
             for warning in survey.warnings.iter().filter(|warning| !warned.uses.contains(warning)) {

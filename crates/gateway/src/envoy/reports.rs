@@ -8,6 +8,7 @@
 //! The queue is in memory, and bounded in length and time. Whatever is given up is counted and logged.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorate_client::limits::Limits;
@@ -35,6 +36,7 @@ struct Shared {
     slots: Arc<Semaphore>,
     /// One permit for each of [`caps::REPORT_ATTEMPTS`].
     attempts: Semaphore,
+    lost: AtomicUsize,
     log: Throttle,
 }
 
@@ -76,7 +78,7 @@ enum Progress {
 impl Reports {
     pub(super) fn new(client: Client) -> Reports {
         let (slots, attempts) = (Arc::new(Semaphore::new(caps::QUEUED_REPORTS)), Semaphore::new(caps::REPORT_ATTEMPTS));
-        Reports(Arc::new(Shared { client, slots, attempts, log: Throttle::default() }))
+        Reports(Arc::new(Shared { client, slots, attempts, lost: AtomicUsize::new(0), log: Throttle::default() }))
     }
 
     /// Records the cost of `hit`, or else queues it. Returns the result of its check, and the time until the key has
@@ -98,6 +100,11 @@ impl Reports {
     /// Queues the cost of `hit`, which has not been sent.
     pub(super) fn defer(&self, hit: &Hit) {
         self.follow(Work::Report(Report::of(hit)), Progress::Advanced, Instant::now());
+    }
+
+    /// Queues the reports among `hits`, none of which has been sent.
+    pub(super) fn defer_all(&self, hits: &[Hit]) {
+        hits.iter().filter(|hit| hit.same_as.is_none() && hit.is_durable()).for_each(|hit| self.defer(hit));
     }
 
     /// Records the cost of `hit` without a check, or else queues it.
@@ -123,6 +130,11 @@ impl Reports {
     /// Returns the length of the queue.
     pub(super) fn queued(&self) -> usize {
         caps::QUEUED_REPORTS - self.0.slots.available_permits()
+    }
+
+    /// Returns the number of reports and settlements that have been given up.
+    pub(super) fn lost(&self) -> usize {
+        self.0.lost.load(Ordering::Relaxed)
     }
 
     /// Queues `work` if it is unfinished.
@@ -162,6 +174,7 @@ impl Reports {
     }
 
     fn lose(&self, work: &Work, why: &str) {
+        self.0.lost.fetch_add(1, Ordering::Relaxed);
         metrics::report_lost();
         if !self.0.log.admits() {
             return;

@@ -23,6 +23,8 @@ pub(super) struct RequestLimits {
     /// One status per descriptor. Those of the hits are filled in last.
     pub(super) statuses: Vec<DescriptorStatus>,
     pub(super) hits: Vec<Hit>,
+    /// The hits whose policies the cluster lacks, if others can decide the request. They take no part in that.
+    pub(super) missing: Vec<Hit>,
     /// The descriptors that settle the reservations of an earlier request. They match no rule.
     pub(super) settlements: Vec<Settlement>,
     /// The reservations that the hits have got, if the request is admitted.
@@ -48,6 +50,8 @@ pub(super) struct Hit {
     pub(super) reserve: Option<Duration>,
     pub(super) action: Action,
     pub(super) terms: Terms,
+    /// Whether the client knows the cluster's policies, and this one is not among them.
+    lacks_policy: bool,
     /// `None` if the descriptor has its own limit.
     pub(super) rule: Option<Arc<Rule>>,
     pub(super) is_quota: bool,
@@ -128,6 +132,7 @@ impl RequestLimits {
         let mut requested = RequestLimits {
             statuses,
             hits: Vec::with_capacity(count),
+            missing: Vec::new(),
             settlements: Vec::new(),
             reserved: Vec::new(),
             has_free_quota: false,
@@ -154,63 +159,22 @@ impl RequestLimits {
             }
         }
         requested.hits.retain(|hit| !hit.rule.as_ref().is_some_and(|rule| replaced.contains(&*rule.name)));
-        requested.link_plain_keys();
-        requested.mark_lone_report();
         requested.has_free_quota =
             settings.quota_mode && requested.hits.len() + requested.settlements.len() + unlimited < count;
+        requested.set_missing_aside();
+        for hits in [&mut requested.hits, &mut requested.missing] {
+            link_plain_keys(hits);
+            mark_default_reports(hits);
+        }
         Ok(requested)
     }
 
-    /// Sets [`Hit::same_as`], so that a request which meets several rules is billed once, with their largest floor and
-    /// estimate. It is a report if any of them says so. A shadow rule changes nothing for an enforced one.
-    fn link_plain_keys(&mut self) {
-        if self.hits.iter().filter(|hit| hit.is_plain).count() < 2 {
-            return;
-        }
-        let is_charged = |hit: &Hit| matches!(hit.action, Action::Charge | Action::Report);
-        let mut linked =
-            Vec::from_iter(self.hits.iter().enumerate().filter(|(_, it)| is_charged(it) && it.is_paid_once()));
-        linked.sort_by_key(|(_, hit)| hit.is_shadow());
-        let (mut firsts, mut links) = (HashMap::new(), Vec::new());
-        for (at, hit) in linked {
-            let first = *firsts.entry(hit.counter()).or_insert(at);
-            links.extend((first != at).then_some((at, first)));
-        }
-        // A shadow rule does not meter what another rule counts.
-        let mut counted: HashSet<_> = self.hits.iter().filter(|hit| is_charged(hit)).map(Hit::counter).collect();
-        let mut is_repeat = |hit| Hit::is_paid_once(hit) && !counted.insert(Hit::counter(hit));
-        let is_metered = |hit: &Hit| matches!(hit.action, Action::Meter | Action::Tally);
-        let repeats: Vec<bool> = self.hits.iter().map(|hit| is_metered(hit) && is_repeat(hit)).collect();
-        for (hit, _) in self.hits.iter_mut().zip(repeats).filter(|(_, is_repeat)| *is_repeat) {
-            hit.action = Action::Predict;
-        }
-        for (at, first) in links {
-            self.hits[at].same_as = Some(first);
-            if self.hits[at].is_shadow() != self.hits[first].is_shadow() {
-                continue;
-            }
-            let Hit { floor, reserve, cost, action, terms, .. } = self.hits[at];
-            let first = &mut self.hits[first];
-            (first.floor, first.reserve, first.cost) =
-                (first.floor.max(floor), first.reserve.max(reserve), first.cost.max(cost));
-            if first.reserve.is_some() {
-                first.action = Action::Charge;
-            } else if action == Action::Report {
-                (first.action, first.terms.past_use) = (action, terms.past_use);
-            }
-        }
-    }
-
-    /// Lets a report at the default cost outlast an outage, if no other counter could deny its request.
-    fn mark_lone_report(&mut self) {
-        let mut sent = self.hits.iter_mut().filter(|hit| hit.same_as.is_none());
-        if let (Some(hit), None) = (sent.next(), sent.next())
-            && hit.action == Action::Charge
-            && hit.is_past_use()
-            && !hit.terms.reserves
-            && hit.reserve.is_none()
-        {
-            hit.action = Action::ReportWithinLimit;
+    /// Takes out the hits that lack their policies. They would fail the call, and Envoy would then admit the request whatever
+    /// the other rules say. If no other rule could deny it, the call does fail, so that Envoy's `failure_mode_deny` decides.
+    fn set_missing_aside(&mut self) {
+        let has_enforced = self.hits.iter().any(|hit| !hit.terms.is_shadow);
+        if self.hits.iter().any(|hit| !hit.lacks_policy && !(hit.terms.is_shadow && has_enforced)) {
+            self.missing.extend(self.hits.extract_if(.., |hit| hit.lacks_policy));
         }
     }
 
@@ -228,6 +192,54 @@ impl RequestLimits {
     /// Returns whether the request is over its limits. `SHADOW_MODE` may still admit it.
     pub(super) fn is_over(&self) -> bool {
         self.hits.iter().any(|hit| !hit.is_quota && hit.is_refused()) || self.is_out_of_quota()
+    }
+}
+
+/// Sets [`Hit::same_as`], so that a request which meets several rules is billed once, with their largest floor and
+/// estimate. It is a report if any of them says so. A shadow rule changes nothing for an enforced one.
+fn link_plain_keys(hits: &mut [Hit]) {
+    if hits.iter().filter(|hit| hit.is_plain).count() < 2 {
+        return;
+    }
+    let is_charged = |hit: &Hit| matches!(hit.action, Action::Charge | Action::Report);
+    let mut linked = Vec::from_iter(hits.iter().enumerate().filter(|(_, it)| is_charged(it) && it.is_paid_once()));
+    linked.sort_by_key(|(_, hit)| hit.is_shadow());
+    let (mut firsts, mut links) = (HashMap::new(), Vec::new());
+    for (at, hit) in linked {
+        let first = *firsts.entry(hit.counter()).or_insert(at);
+        links.extend((first != at).then_some((at, first)));
+    }
+    // A shadow rule does not meter what another rule counts.
+    let mut counted: HashSet<_> = hits.iter().filter(|hit| is_charged(hit)).map(Hit::counter).collect();
+    let mut is_repeat = |hit| Hit::is_paid_once(hit) && !counted.insert(Hit::counter(hit));
+    let is_metered = |hit: &Hit| matches!(hit.action, Action::Meter | Action::Tally);
+    let repeats: Vec<bool> = hits.iter().map(|hit| is_metered(hit) && is_repeat(hit)).collect();
+    for (hit, _) in hits.iter_mut().zip(repeats).filter(|(_, is_repeat)| *is_repeat) {
+        hit.action = Action::Predict;
+    }
+    for (at, first) in links {
+        hits[at].same_as = Some(first);
+        if hits[at].is_shadow() != hits[first].is_shadow() {
+            continue;
+        }
+        let Hit { floor, reserve, cost, action, terms, .. } = hits[at];
+        let first = &mut hits[first];
+        (first.floor, first.reserve, first.cost) =
+            (first.floor.max(floor), first.reserve.max(reserve), first.cost.max(cost));
+        if first.reserve.is_some() {
+            first.action = Action::Charge;
+        } else if terms.past_use == Some(true) && !terms.reserves {
+            (first.action, first.terms.past_use) = (action, terms.past_use);
+        }
+    }
+}
+
+/// Lets the reports at the default cost outlast an outage.
+fn mark_default_reports(hits: &mut [Hit]) {
+    for hit in hits.iter_mut().filter(|hit| hit.same_as.is_none()) {
+        if hit.action == Action::Charge && hit.is_past_use() && !hit.terms.reserves && hit.reserve.is_none() {
+            hit.action = Action::ReportWithinLimit;
+        }
     }
 }
 
@@ -303,7 +315,9 @@ impl Planner<'_> {
             (limit, key::counter(self.settings, name, entries), false, None, stats)
         } else {
             let Some(rule) = found.rule else { return Ok(Resolved::Unmatched) };
-            replaced.extend(rule.replaces.iter().map(String::as_str));
+            if !rule.replaces.is_empty() && !rule.limit.as_ref().is_some_and(|limit| self.lacks_policy(limit)) {
+                replaced.extend(rule.replaces.iter().map(String::as_str));
+            }
             let Some(limit) = rule.limit.clone() else { return Ok(Resolved::Unlimited) };
             let stats =
                 found.metric_entries().and_then(|entries| self.stats.of_values(stats::metric_name(name, entries)));
@@ -326,9 +340,11 @@ impl Planner<'_> {
             *size = None;
         }
         let reserve = rule.and_then(|rule| rule.reserve);
+        // The setting must not turn the reports of a rule with a unit into prices, which would stop it from limiting.
+        let default_past_use = self.settings.past_use.filter(|is_past_use| *is_past_use || names_policy);
         let terms = Terms {
             // A limit from Envoy replaces the rule's, but does not change the kind of the costs.
-            past_use: found.rule.and_then(|rule| rule.is_past_use).or(self.settings.past_use),
+            past_use: found.rule.and_then(|rule| rule.is_past_use).or(default_past_use),
             reserves: reserve.is_some(),
             names_policy,
             has_credits: names_policy && traits.has_credits,
@@ -347,6 +363,7 @@ impl Planner<'_> {
         let is_free = action == Action::Ask && terms.past_use == Some(false);
         Ok(Resolved::Limited(Hit {
             position,
+            lacks_policy: self.lacks_policy(&limit),
             limit,
             key,
             is_plain,
@@ -363,6 +380,10 @@ impl Planner<'_> {
             outcome: None,
             is_degraded: false,
         }))
+    }
+
+    fn lacks_policy(&self, limit: &Limit) -> bool {
+        self.client.with_policy(limit.policy(), |_| ()).is_none() && !self.client.topology().shards.is_empty()
     }
 
     fn own_limit(&self, own: &RateLimitOverride) -> Option<Limit> {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_http::unserved::Reason;
+
 use super::config::Limit;
 use super::cost::Action;
 use super::proto::{Code, DescriptorStatus, HeaderValue, RateLimit, RateLimitRequest, RateLimitResponse, Unit};
@@ -14,8 +16,8 @@ pub(super) struct Answer {
     pub(super) response: RateLimitResponse,
     /// For a denial that waiting can end, the seconds until then.
     pub(super) retry_after: Option<u64>,
-    /// Whether a fallback has decided instead of the cluster.
-    pub(super) is_degraded: bool,
+    /// The reason why the cluster has not decided some descriptor.
+    pub(super) unserved: Option<Reason>,
 }
 
 pub(super) fn answer(
@@ -62,7 +64,12 @@ pub(super) fn answer(
         response.dynamic_metadata.get_or_insert_default().fields.insert(reservations::METADATA_FIELD.into(), token);
     }
     response.statuses = requested.statuses;
-    Answer { response, retry_after, is_degraded: requested.hits.iter().any(|hit| hit.is_degraded) }
+    let unserved = if requested.hits.iter().any(|hit| hit.is_degraded) {
+        Some(Reason::Unavailable)
+    } else {
+        (!requested.missing.is_empty()).then_some(Reason::UnknownPolicy)
+    };
+    Answer { response, retry_after, unserved }
 }
 
 fn status(hit: &Hit) -> DescriptorStatus {

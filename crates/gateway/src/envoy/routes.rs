@@ -12,7 +12,7 @@ use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor};
 use quorate_core::text::escape;
 use quorate_http::header::{FORM_REFUSAL, is_form_of_web_page};
-use quorate_http::unserved::{NotServed, Reason};
+use quorate_http::unserved::NotServed;
 
 use super::error::CallError;
 use super::proto::{self, Code, RateLimitRequest, RateLimitResponse};
@@ -108,8 +108,8 @@ async fn json(rls: &Rls, request: Request) -> Result<Response, JsonError> {
     let body = encode(&answer.response).map_err(JsonError::Conversion)?;
     let retry_after = answer.retry_after.map(|seconds| [(RETRY_AFTER, seconds)]);
     let mut response = (status, [(CONTENT_TYPE, "application/json")], retry_after, body).into_response();
-    if answer.is_degraded {
-        NotServed::mark(&mut response, Reason::Unavailable, "");
+    if let Some(reason) = answer.unserved {
+        NotServed::mark(&mut response, reason, "");
     }
     Ok(response)
 }

@@ -50,7 +50,7 @@ pub struct Settings {
     /// Keep keys of up to 1,024 bytes whole, instead of 256; the counters of keys between these lengths start anew
     #[arg(long, env = "QUORATE_GATEWAY_LONG_KEYS", value_parser = boolean)]
     pub(super) long_keys: bool,
-    /// For rules without past_use: true if Envoy's costs report past use, false if they are prices
+    /// For rules without past_use: true if Envoy's costs report past use, false if those of named policies are prices
     #[arg(long, env = "QUORATE_GATEWAY_PAST_USE", value_name = "BOOL", value_parser = boolean)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(super) past_use: Option<bool>,

@@ -149,12 +149,18 @@ async fn health_names_an_override_on_a_plain_secret_and_the_command_that_moves_i
     apply(&admin, &yearly("envoy/year", 5)).await;
     let tool = |line: &str| run("quorate", line.split(' ').chain(["--endpoints", &cluster.endpoints()[0]]));
     let hashed = "d|api_key=ba7816bf8f01cfea414140de5dae2223";
-    assert_eq!(tool("override set envoy/year d|api_key=abc --limit 0 --reason leaked").code, 0);
+    let refused = tool("override set envoy/year d|api_key=abc --limit 0");
+    assert!(refused.code == 2 && refused.stderr.contains(hashed) && !refused.stderr.contains("abc"), "{refused:?}");
+    assert!(admin.override_list(None).await.expect("a node answers").is_empty());
+    assert_eq!(tool("override set envoy/year d|api_key=abc --limit 0 --reason leaked --not-secret").code, 0);
     let health = until("the advice", || async { Some(tool("cluster health")).filter(|health| health.code == 0) }).await;
     assert!(health.stdout.contains(&format!("`quorate override hash envoy/year '{hashed}'`")), "{health:?}");
     assert!(!health.stdout.contains("abc"), "{health:?}");
 
     assert_eq!(tool(&format!("override hash envoy/year {hashed}")).code, 0);
+    assert_eq!(admin.override_list(None).await.expect("a node answers").len(), 2);
+    assert!(tool("cluster health").stdout.contains("--remove-plain"));
+    assert_eq!(tool(&format!("override hash envoy/year {hashed} --remove-plain")).code, 0);
     let moved = admin.override_list(None).await.expect("a node answers");
     let moved = Vec::from_iter(moved.iter().map(|one| (&*one.value.key, one.value.limit, &*one.value.reason)));
     assert_eq!(moved, [(hashed, Some(0), "leaked")]);

@@ -24,9 +24,9 @@ use crate::envoy::{Settings, caps};
 use crate::policy_use::PolicyUse;
 
 const UNITS: &str = "second, minute, hour, day, week, month or year";
-const UNDECLARED: &str = "a rule that names a policy must say what its costs mean: past_use: false if a request pays them to be \
-                          admitted, past_use: true if Envoy reports them afterward, or reserve. QUORATE_GATEWAY_PAST_USE says it \
-                          for all rules";
+const UNDECLARED: &str = "a rule that names a policy must say what its costs mean: add past_use: false to its rate_limit if a \
+                          request pays them to be admitted, past_use: true if Envoy reports them afterward, or reserve. If you \
+                          cannot change the rules, and their costs all mean the same, set QUORATE_GATEWAY_PAST_USE";
 
 /// Loads `sources`. Rules that `stats` already knows by name keep their metrics.
 pub(in crate::envoy) fn load(

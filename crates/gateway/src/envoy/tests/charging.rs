@@ -198,14 +198,47 @@ async fn named_policy_decides_by_its_own_algorithm_and_mode() {
     service.expect(&[("bucket=a ten=a", "OK - 9")]).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn failed_call_charges_nothing_and_a_denial_outweighs_a_failure() {
     let service =
-        Service::new("  - {key: lost, shadow_mode: true, rate_limit: {policy: absent, past_use: false}}").await;
-    let status = service.call(request("ten=a lost=a")).await.unwrap_err();
-    assert_eq!(status.code(), tonic::Code::Unknown);
-    assert!(status.message().contains("\"absent\" does not exist"), "{status}");
-    service.expect(&[("ten=a one=a", "OK 9 0"), ("one=a lost=a", "OVER_LIMIT over -")]).await;
+        Service::new("  - {key: soft, shadow_mode: true, rate_limit: {policy: bucket, past_use: false}}").await;
+    service.cluster.fail("bucket").unwrap();
+    assert_eq!(service.call(request("ten=a soft=a")).await.unwrap_err().code(), tonic::Code::Unknown);
+    service.expect(&[("ten=a one=a", "OK 9 0"), ("one=a soft=a", "OVER_LIMIT over -")]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_rules_count_and_deny_beside_a_missing_policy() {
+    for (more, lost) in [
+        ("past_use: false}", 0),
+        ("past_use: true}", 2),
+        ("reserve: {cost: 1}}", 0),
+        ("past_use: false}, shadow_mode: true", 0),
+        ("past_use: false}, quota_mode: true", 0),
+        ("past_use: false, replaces: [{name: basic}]}", 0),
+    ] {
+        let rules = format!(
+            "  - {{key: lost, rate_limit: {{policy: absent, {more}}}
+  - {{key: basic, rate_limit: {{name: basic, unit: day, requests_per_unit: 1}}}}"
+        );
+        let service = Service::new(&rules).await;
+        service.expect(&[("lost=a basic=a", "OK - 0"), ("basic=a lost=a", "OVER_LIMIT over -")]).await;
+        service.rls.finish(Duration::ZERO).await;
+        assert_eq!(service.rls.lost_reports(), lost, "{more}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_policy_fails_a_call_that_no_other_rule_can_deny() {
+    let rules = "  - {key: lost, rate_limit: {policy: absent, past_use: false}}
+  - {key: soft, shadow_mode: true, rate_limit: {unit: day, requests_per_unit: 1}}";
+    let service = Service::new(rules).await;
+    for descriptors in ["lost=a", "lost=a free=a soft=a"] {
+        let status = service.call(request(descriptors)).await.unwrap_err();
+        assert!(status.message().contains("\"absent\" does not exist"), "{status}");
+    }
+    let answer = service.rls.decide(&request("lost=a ten=a")).await.unwrap();
+    assert_eq!(answer.unserved, Some(Reason::UnknownPolicy));
 }
 
 #[tokio::test(start_paused = true)]

@@ -49,7 +49,9 @@ async fn each_cost_is_a_report_or_a_price_as_the_manual_says() {
             // A rule outweighs the setting.
             let by_rule = counts_despite_a_denial(&in_rule, declared.map(|it| !it), call).await;
             let by_setting = counts_despite_a_denial(rate_limit, declared, call).await;
-            assert_eq!((by_rule, by_setting), (is_report, is_report), "{in_rule}: {call}");
+            let stays_undeclared = rate_limit == UNIT && declared == Some(false);
+            let is_report_by_setting = if stays_undeclared { call != "k=a" } else { is_report };
+            assert_eq!((by_rule, by_setting), (is_report, is_report_by_setting), "{in_rule}: {call}");
         }
     }
 }
@@ -86,15 +88,17 @@ async fn unchanged_rule_limits_if_one_gateway_is_asked_and_another_gets_the_repo
     for (report, admitted) in
         [("k=a,+3", 4), ("x3 k=a", 4), ("x5 k=a", 3), ("x11 k=a", 1), ("k=a", 11), ("k=a k=b,+0", 11)]
     {
-        let asked = service(UNIT, None).await;
-        let (told, mut count) = (asked.twin().await, 0);
-        for _ in 0..20 {
-            if asked.ask("k=a,+0").await.starts_with("OK") {
-                count += 1;
-                told.ask(report).await;
+        for setting in [None, Some(false)] {
+            let asked = service(UNIT, setting).await;
+            let (told, mut count) = (asked.twin().await, 0);
+            for _ in 0..20 {
+                if asked.ask("k=a,+0").await.starts_with("OK") {
+                    count += 1;
+                    told.ask(report).await;
+                }
             }
+            assert_eq!(count, admitted, "{report} with the setting {setting:?}");
         }
-        assert_eq!(count, admitted, "{report}");
     }
 }
 
@@ -191,4 +195,14 @@ async fn shadow_rule_changes_nothing_for_an_enforced_rule_on_its_key() {
         assert!(service.ask(both).await.starts_with("OVER_LIMIT"));
         service.expect(&[("k=a,+0", "OK 3"), ("k=a", "OK 2")]).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn parallel_shadow_prices_stay_within_a_limit_that_blocks() {
+    let rules = "  - {key: k, shadow_mode: true, rate_limit: {policy: blocks, key_from: k, past_use: false}}";
+    let service = Service::new(rules).await;
+    service.apply(POLICIES).await;
+    service.cluster.set_slow(Duration::from_millis(10));
+    futures::future::join_all((0..20).map(|_| service.ask("k=a,+3"))).await;
+    service.expect(&[("k=a,+0", "OK 1")]).await;
 }

@@ -17,7 +17,7 @@ const PAID: &str = "
 #[tokio::test]
 async fn only_past_use_is_charged_despite_a_denial() {
     let service = Service::new(PAID).await;
-    service.cluster.apply_toml(WALLET).unwrap();
+    service.apply(WALLET).await;
     service.cluster.change_credits("wallet", CreditChange::add("a", "order", 10)).unwrap();
     for (descriptors, answer, balance) in [
         ("price=a,+11", "OVER_LIMIT over", 10),
@@ -34,7 +34,7 @@ async fn only_past_use_is_charged_despite_a_denial() {
 
 async fn assert_answers(steps: &[(&str, &str, i64)]) {
     let service = Service::new(PAID).await;
-    service.cluster.apply_toml(WALLET).unwrap();
+    service.apply(WALLET).await;
     service.cluster.change_credits("wallet", CreditChange::add("a", "order", 10)).unwrap();
     for (descriptors, answer, balance) in steps {
         if *descriptors == "top up" {

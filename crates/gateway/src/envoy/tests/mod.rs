@@ -12,6 +12,7 @@ mod secrets;
 use std::fs;
 
 use quorate_client::testing::FakeCluster;
+use quorate_http::unserved::Reason;
 use tempfile::TempDir;
 
 use super::proto::{Code, Entry, RateLimitDescriptor, RateLimitOverride, Unit};

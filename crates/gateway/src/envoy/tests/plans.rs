@@ -20,7 +20,7 @@ const PLAIN: &str = "
 
 async fn start() -> Service {
     let service = Service::with(PLAIN, |settings| settings.cache_key_prefix = Some("p".into())).await;
-    service.cluster.apply_toml(PLANS).unwrap();
+    service.apply(PLANS).await;
     service
 }
 

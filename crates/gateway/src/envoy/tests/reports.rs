@@ -8,6 +8,7 @@ use tokio::time::sleep;
 use super::*;
 
 const RULES: &str = "  - {key: used, rate_limit: {policy: monthly, key_from: used, past_use: true}}
+  - {key: price, rate_limit: {policy: monthly, key_from: price, past_use: false}}
   - {key: held, rate_limit: {policy: monthly, key_from: held, reserve: {cost: 8}}}";
 const OUTAGE: Duration = Duration::from_secs(30);
 
@@ -60,6 +61,51 @@ async fn queued_reports_at_the_default_cost_add_no_debt() {
     futures::future::join_all((0..15).map(|_| service.call(request("used=a")))).await;
     service.cluster.set_leaderless(false);
     assert_eq!(total(&service).await, 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reports_at_the_default_cost_outlast_an_outage_beside_other_descriptors() {
+    for more in ["", "on_unavailable = 'fail_open'", "on_unavailable = 'local'\nshare = 1"] {
+        let service = start(more).await;
+        service.cluster.set_unavailable(true);
+        let calls = ["used=a used=b", "ten=a used=a", "used=a price=c", "price=a used=a", "used=a used=b,+5"];
+        futures::future::join_all(calls.map(|call| service.call(request(call)))).await;
+        sleep(OUTAGE).await;
+        service.cluster.set_unavailable(false);
+        assert_eq!(total(&service).await, 5, "{more}");
+        let recorded = ["b", "c"].map(|key| service.cluster.recorded_usage("monthly", key).unwrap());
+        assert_eq!(recorded.map(|windows| windows.iter().map(|window| window.used).sum::<u64>()), [6, 0], "{more}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn denied_request_is_not_charged_the_default_cost() {
+    let service = start("").await;
+    service.expect(&[("used=a one=a", "OK 9 0"), ("used=a one=a", "OVER_LIMIT 9 over"), ("used=b,+9", "OK 1")]).await;
+    // All of them find room for `b` at first, and only one gets it.
+    service.cluster.set_slow(Duration::from_millis(10));
+    let answers = futures::future::join_all((0..5).map(|_| service.ask("used=a used=b"))).await;
+    assert_eq!(answers.iter().filter(|answer| answer.starts_with("OK")).count(), 1, "{answers:?}");
+    service.expect(&[("used=a used=b", "OVER_LIMIT 8 over")]).await;
+    assert_eq!(total(&service).await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateway_that_stops_waits_out_an_outage_but_no_longer() {
+    for (outage, left) in [(OUTAGE, 0), (caps::REPORT_DRAIN_TIMEOUT * 2, 1)] {
+        let service = start("").await;
+        service.cluster.set_unavailable(true);
+        drop(service.call(request("used=a,+7")).await);
+        let stop = async {
+            service.rls.finish(Duration::ZERO).await;
+            service.rls.queued_reports()
+        };
+        let recover = async {
+            sleep(outage).await;
+            service.cluster.set_unavailable(false);
+        };
+        assert_eq!((tokio::join!(stop, recover).0, service.rls.lost_reports()), (left, 0));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,7 @@
 //! Rules that hash the values of their entries.
 
+use quorate_client::identity::envoy::is_secret_name;
+
 use super::*;
 
 /// The first half of the SHA-256 of `abc`.
@@ -54,4 +56,18 @@ async fn recognized_secrets_are_hashed_unless_the_rule_says_otherwise() {
     service.rls.write_metrics(&mut shown);
     service.rls.0.stats.write_plain(&mut shown).unwrap();
     assert!(!shown.contains("abc"), "{shown}");
+}
+
+#[test]
+fn names_of_secrets_are_told_from_ordinary_ones() {
+    let secrets = "PHPSESSID session sid connect.sid auth x-auth basicAuth pwd x-functions-key client_key token_value \
+                   tokenValue cookie_value authorization_value auth_header x-token-v2 api_token_2 JSESSIONID";
+    for name in secrets.split(' ') {
+        assert!(is_secret_name(name), "{name}");
+    }
+    let ordinary = "generic_key header_match query_match remote_address masked_remote_address source_cluster author \
+                    tokens token_type auth_method session_type has_session oauth ssid possession header_value key v2";
+    for name in ordinary.split(' ') {
+        assert!(!is_secret_name(name), "{name}");
+    }
 }
