@@ -8,6 +8,7 @@ use std::path::Path;
 use clap::Args;
 use quorate_client::admin::{CertificateRevocation, KeyFingerprint};
 use quorate_core::Stamp;
+use quorate_tls::{CertificateInfo, Role};
 
 use super::revoke::{ensure_trusted, identify};
 use crate::connect;
@@ -78,9 +79,12 @@ impl CertificateOptions {
         let name_it = format!("name n{}'s certificate with --cert FILE to revoke it", node.id);
         let mut revocation = match (&self.cert, fingerprint(node)) {
             (Some(named), presented) => {
-                let (revocation, issuers) = identify(named, Path::new("."))?;
-                if !issuers.is_empty() {
-                    ensure_trusted(status, &issuers)?;
+                let (revocation, chain) = identify(named, Path::new("."))?;
+                if !chain.is_empty() {
+                    ensure_trusted(status, &chain)?;
+                    if !node.reachable && !chain.iter().any(|one| could_serve(one, &node.address)) {
+                        return Err(refuse(format!("{named} is no node's certificate for {}", node.address), &name_it));
+                    }
                 }
                 if node.reachable && presented != Some(revocation.fingerprint) {
                     return Err(refuse(format!("{named} is not the certificate of n{}", node.id), "leave out --cert"));
@@ -161,6 +165,17 @@ impl NodeCertificate {
     }
 }
 
+/// Returns whether a node at `address` could have `certificate`.
+fn could_serve(certificate: &CertificateInfo, address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let names_host = |name: &String| match (name.strip_prefix("*."), host.split_once('.')) {
+        (Some(domain), Some((_, own))) => domain.eq_ignore_ascii_case(own),
+        _ => name.eq_ignore_ascii_case(host),
+    };
+    let is_node = certificate.identity.as_ref().is_ok_and(|identity| identity.role == Role::Node);
+    is_node && certificate.hosts.iter().any(names_host)
+}
+
 fn fingerprint(node: &NodeView) -> Option<KeyFingerprint> {
     node.security.as_ref()?.certificate_fingerprint.as_ref()?.parse().ok()
 }
@@ -168,6 +183,7 @@ fn fingerprint(node: &NodeView) -> Option<KeyFingerprint> {
 #[cfg(test)]
 mod tests {
     use quorate_proto::v1;
+    use quorate_tls::issue::{Authority, CA_VALIDITY};
 
     use super::*;
     use crate::views::fixtures::{kill, status, view};
@@ -218,6 +234,26 @@ mod tests {
         ] {
             let found = fate(&cluster(keys), options, waits);
             assert!(found.contains(expected), "{keys:?}, {options:?}: {found}");
+        }
+    }
+
+    #[test]
+    fn file_for_a_dead_node_must_be_a_nodes_certificate_for_its_host() {
+        let (ca, file) = (Authority::new(CA_VALIDITY).unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let mut status = cluster([1, 2, 3, 0]);
+        status.nodes[3].address = "d.internal:7600".into();
+        let options = CertificateOptions { cert: Some(file.path().display().to_string()), ..Default::default() };
+        let refused = "is no node's certificate for d.internal:7600; nothing was removed";
+        for (pair, expected) in [
+            (ca.node("d", &["D.internal"]), "revoked "),
+            (ca.node("any", &["*.internal"]), "revoked "),
+            (ca.node("b", &["b.internal"]), refused),
+            (ca.server("gateway", &["d.internal"], CA_VALIDITY), refused),
+            (ca.client("admin", Role::Admin), refused),
+        ] {
+            std::fs::write(file.path(), pair.unwrap().certificate).unwrap();
+            let found = fate(&status, &options, true);
+            assert!(found.contains(expected), "{found}");
         }
     }
 

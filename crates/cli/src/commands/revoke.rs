@@ -4,6 +4,7 @@ use std::path::Path;
 
 use quorate_client::admin::CertificateRevocation;
 use quorate_core::Stamp;
+use quorate_tls::CertificateInfo;
 
 use crate::connect;
 use crate::exit::{Code, Failure, Outcome};
@@ -15,10 +16,10 @@ use crate::views::security::SecurityView;
 
 /// Revokes `certificate`: a file, the name of one in `dir`, or a fingerprint.
 pub(super) async fn run(global: &Global, certificate: &str, dir: &Path, force: bool) -> Outcome {
-    let (mut revocation, issuers) = identify(certificate, dir)?;
+    let (mut revocation, chain) = identify(certificate, dir)?;
     revocation.force = force;
-    if !force && !issuers.is_empty() {
-        ensure_trusted(&connect::cluster(global).await?, &issuers)?;
+    if !force && !chain.is_empty() {
+        ensure_trusted(&connect::cluster(global).await?, &chain)?;
     }
     show(global.output, &RevokedView::from(connect::admin(global)?.cert_revoke(revocation).await?))?;
     Ok(Code::Ok)
@@ -30,8 +31,11 @@ pub(super) async fn list(global: &Global) -> Outcome {
     Ok(Code::Ok)
 }
 
-/// Returns the revocation of `certificate`, and the issuers in its chain if it is a file.
-pub(super) fn identify(certificate: &str, dir: &Path) -> Result<(CertificateRevocation, Vec<String>), Failure> {
+/// Returns the revocation of `certificate`, and its chain if it is a file.
+pub(super) fn identify(
+    certificate: &str,
+    dir: &Path,
+) -> Result<(CertificateRevocation, Vec<CertificateInfo>), Failure> {
     if let Ok(fingerprint) = certificate.parse() {
         return Ok((CertificateRevocation::new(fingerprint, ""), Vec::new()));
     }
@@ -57,14 +61,15 @@ pub(super) fn identify(certificate: &str, dir: &Path) -> Result<(CertificateRevo
     let name = leaf.identity.as_ref().map_or("", |identity| &identity.name);
     let mut revocation = CertificateRevocation::new(leaf.fingerprint, name);
     revocation.expires = Some(Stamp(leaf.not_after.saturating_mul(1_000_000)));
-    Ok((revocation, chain.into_iter().map(|one| one.issuer).collect()))
+    Ok((revocation, chain))
 }
 
 /// Fails if the nodes list their CAs, and know none of `issuers`: the file then belongs to another cluster.
-pub(super) fn ensure_trusted(status: &StatusView, issuers: &[String]) -> Result<(), Failure> {
+pub(super) fn ensure_trusted(status: &StatusView, chain: &[CertificateInfo]) -> Result<(), Failure> {
+    let issuers: Vec<&String> = chain.iter().map(|one| &one.issuer).collect();
     let mut nodes = status.nodes.iter().filter_map(|node| node.security.as_ref()).peekable();
     let may_trust = |node: &SecurityView| {
-        node.trusted_cas.is_empty() || node.trusted_cas.iter().chain(&node.issuers).any(|ca| issuers.contains(ca))
+        node.trusted_cas.is_empty() || node.trusted_cas.iter().chain(&node.issuers).any(|ca| issuers.contains(&ca))
     };
     if nodes.peek().is_none() || nodes.any(may_trust) {
         return Ok(());
@@ -92,7 +97,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let dir = directory.path();
         issue::init(dir).unwrap();
-        let (by_name, issuers) = identify("admin", dir).unwrap();
+        let (by_name, chain) = identify("admin", dir).unwrap();
         assert_eq!((&*by_name.name, by_name.expires.is_some()), ("admin", true));
         assert_eq!(identify(dir.join("admin.crt").to_str().unwrap(), Path::new("elsewhere")).unwrap().0, by_name);
         assert_eq!(identify(&by_name.fingerprint.to_string(), dir).unwrap().0.fingerprint, by_name.fingerprint);
@@ -105,9 +110,9 @@ mod tests {
         let trusting = |trusted_cas: Vec<String>| {
             let (mut status, mode) = (status(1, &[&[1]]), v1::security_status::Mode::Required.into());
             status.nodes[0].security = Some(v1::SecurityStatus { mode, trusted_cas, ..Default::default() });
-            ensure_trusted(&view(status), &issuers)
+            ensure_trusted(&view(status), &chain)
         };
-        assert_eq!([trusting(issuers.clone()), trusting(Vec::new())], [Ok(()), Ok(())]);
+        assert_eq!([trusting(vec![chain[0].issuer.clone()]), trusting(Vec::new())], [Ok(()), Ok(())]);
         assert!(trusting(vec!["CN=Other".into()]).unwrap_err().message.contains("not a CA of cluster"));
     }
 }
