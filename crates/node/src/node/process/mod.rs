@@ -141,7 +141,7 @@ async fn serve(
         config.forming.expected_members.iter().map(String::as_str).partition(|one| is_same(one, &settings.advertise));
     let mut node_config = config.clone();
     // This blocks, but nothing is served yet.
-    if removed::reuse(&settings.data_dir, !own.is_empty())? {
+    if removed::reuse(&settings.data_dir, !own.is_empty() && !others.is_empty())? {
         // Its cluster exists, so the node must not form another while these members are unreachable.
         node_config.settings.join = [&others[..], &[settings.join.as_str()]].concat().join(",");
     }

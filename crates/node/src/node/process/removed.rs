@@ -56,7 +56,7 @@ pub(super) fn reuse(dir: &Path, is_expected: bool) -> Result<bool, Failure> {
 /// Returns the reason why a node with a marked directory ends.
 pub(super) fn failure() -> Failure {
     let why = "this node was removed from the cluster, and has deleted its data; it joins again once it starts with its \
-               address in expected_members";
+               own address and another member's in expected_members";
     Failure::Removed(why.to_owned())
 }
 
