@@ -7,7 +7,9 @@ use quorate_core::NodeId;
 use super::removed_certificate::{CertificateOptions, NodeCertificate};
 use crate::connect;
 use crate::consent::Consent;
-use crate::diagnose::{first_warning, group_names, groups_needing, removal_blocker, replica_count};
+use crate::diagnose::{
+    first_warning, group_names, groups_needing, removal_blocker, replica_count, warns_only_of_links,
+};
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::names::NodeName;
@@ -268,6 +270,7 @@ fn removal_plan(status: &StatusView, node: &NodeView, replacement: Option<&NodeV
             Some((replacement, _)) if !replacement.reachable => {
                 format!(". While n{} is unreachable, replicas go to other nodes instead", replacement.id)
             }
+            Some((replacement, _)) if !node.is_connected() && warns_only_of_links(replacement) => String::new(),
             Some((replacement, Some(warning))) => {
                 format!(". While n{} has a warning ({warning}), replicas go to other nodes instead", replacement.id)
             }

@@ -18,7 +18,7 @@ mod shares;
 mod tests;
 mod wording;
 
-pub(crate) use self::node_messages::first_warning;
+pub(crate) use self::node_messages::{first_warning, warns_only_of_links};
 pub(crate) use self::quorum::groups_needing;
 pub(crate) use self::removal::removal_blocker;
 pub(crate) use self::wording::{group_names, replica_count, shard_names};

@@ -48,7 +48,7 @@ pub(super) fn warnings(node: &NodeView) -> Vec<Reported<'_>> {
 }
 
 /// Returns whether all of the node's warnings are of its links.
-pub(super) fn warns_only_of_links(node: &NodeView) -> bool {
+pub(crate) fn warns_only_of_links(node: &NodeView) -> bool {
     warnings(node).iter().all(|warning| LINK_WARNINGS.contains(&warning.code))
 }
 

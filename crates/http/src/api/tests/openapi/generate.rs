@@ -8,17 +8,16 @@ use crate::api::schema::{Field, IdempotencyKey, Operation, Presence, Schema, Typ
 use crate::api::{batch, times};
 
 /// The errors that any request can get.
-const REQUEST_ERRORS: [(&str, &str); 4] =
-    [("400", "Malformed"), ("401", "Unauthenticated"), ("413", "TooLarge"), ("415", "UnsupportedMediaType")];
-/// The errors of a call. A batch has them in its results.
-const CALL_ERRORS: [(&str, &str); 6] = [
+const REQUEST_ERRORS: [(&str, &str); 5] = [
+    ("400", "Malformed"),
+    ("401", "Unauthenticated"),
     ("403", "Forbidden"),
-    ("404", "NotFound"),
-    ("409", "Conflict"),
-    ("500", "Internal"),
-    ("501", "Unsupported"),
-    ("503", "Unavailable"),
+    ("413", "TooLarge"),
+    ("415", "UnsupportedMediaType"),
 ];
+/// The errors of a call. A batch has them in its results.
+const CALL_ERRORS: [(&str, &str); 5] =
+    [("404", "NotFound"), ("409", "Conflict"), ("500", "Internal"), ("501", "Unsupported"), ("503", "Unavailable")];
 
 pub(super) fn document() -> Value {
     let mut document = Document(parse(include_str!("../../openapi.base.json")));
