@@ -72,6 +72,8 @@ services:
   gateway:
     <<: *quorate
     command: [quorate-gateway]
+    # It waits up to 45 s with Envoy's reports, if the cluster is down.
+    stop_grace_period: 70s
     environment:
       QUORATE_ENDPOINTS: *endpoints
       RUNTIME_ROOT: /etc/quorate

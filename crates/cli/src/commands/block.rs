@@ -6,6 +6,7 @@ use clap::Args;
 use quorate_core::text::escape;
 use serde::Serialize;
 
+use super::possible_secret::PossibleSecret;
 use crate::exit::{Code, Outcome};
 use crate::global::Global;
 use crate::human::{self, micros};
@@ -27,6 +28,8 @@ pub struct BlockArgs {
     /// Length of the block, such as 30s
     #[arg(value_parser = duration::parse_nonzero)]
     duration: Duration,
+    #[command(flatten)]
+    secret: PossibleSecret,
 }
 
 #[derive(Serialize)]
@@ -46,7 +49,8 @@ impl View for BlockView {
     }
 }
 
-pub(super) async fn run(global: &Global, BlockArgs { policy, key, duration }: BlockArgs) -> Outcome {
+pub(super) async fn run(global: &Global, BlockArgs { policy, key, duration, secret }: BlockArgs) -> Outcome {
+    Box::pin(secret.refuse(global, &policy, &key)).await?;
     let key = connect::counted_key(global, Some(&policy), key).await;
     let blocked_for_us = micros(connect::block(global, &policy, &key, duration).await?);
     show(global.output, &BlockView { policy, key, blocked_for_us })?;

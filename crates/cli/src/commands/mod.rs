@@ -28,6 +28,7 @@ pub mod overrides;
 pub mod permit;
 pub mod plan;
 pub mod policy;
+mod possible_secret;
 pub mod recover;
 mod relative;
 mod removed_certificate;

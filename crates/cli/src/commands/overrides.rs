@@ -6,11 +6,11 @@ use clap::{ArgGroup, ArgMatches, Args, FromArgMatches, Subcommand};
 use quorate_client::admin::{NewOverride, OverrideChange};
 use quorate_core::{Anchor, Micros, Override, Rate};
 
+use super::possible_secret::PossibleSecret;
 use super::relative::{Amount, Relative, next_reset, parse_rate, parse_units};
 use crate::assignments::times::parse_anchor;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
-use crate::key_spelling::quoted;
 use crate::output::{Format, note, show};
 use crate::views::keys::{block_warning, caller_limit_warning, debt_warning, window_warning};
 use crate::views::overrides::{OverrideListView, OverrideRemovedView, OverrideSetView};
@@ -80,7 +80,7 @@ pub struct SetArgs {
     pub reason: Option<String>,
     anchor: Option<Anchor>,
     relative: Relative,
-    not_secret: bool,
+    secret: PossibleSecret,
 }
 
 /// The command line of `override set`.
@@ -129,9 +129,8 @@ struct Flags {
     /// Why the key has the override, for other operators
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
-    /// Confirm that the key may be stored as it is: it has a hash in place of its secret, or its rule does not hash it
-    #[arg(long)]
-    not_secret: bool,
+    #[command(flatten)]
+    secret: PossibleSecret,
 }
 
 // The released fields of `SetArgs` cannot hold a multiple, so it is parsed through `Flags`.
@@ -170,7 +169,7 @@ impl FromArgMatches for SetArgs {
             reason: flags.reason,
             anchor: flags.anchor,
             relative,
-            not_secret: flags.not_secret,
+            secret: flags.secret,
         })
     }
 
@@ -188,9 +187,7 @@ impl FromArgMatches for SetArgs {
 pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
     match command {
         OverrideCommand::Set(mut args) => {
-            if !args.not_secret {
-                Box::pin(refuse_possible_secret(global, &args.policy, &args.key)).await?;
-            }
+            Box::pin(args.secret.refuse(global, &args.policy, &args.key)).await?;
             args.key = Box::pin(connect::counted_key(global, Some(&args.policy), args.key.clone())).await;
             connect::validate_key(&args.policy, &args.key)?;
             let (relative, mut new) = (args.relative, request(*args));
@@ -233,17 +230,6 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
         }
     }
     Ok(Code::Ok)
-}
-
-/// Fails if callers may be counted under a hash of `key`. Its override would then store a secret, and apply to nobody.
-async fn refuse_possible_secret(global: &Global, policy: &str, key: &str) -> Result<(), Failure> {
-    let Some(hashed) = connect::hashed_key(global, Some(policy), key, |_| false).await.doubt else { return Ok(()) };
-    Err(Failure::usage(format!(
-        "the key may contain a secret, and the cluster does not show whether that is counted under its hash; nothing was changed\n\
-         if it is, as by default, repeat the command with --not-secret and the key {}\n\
-         if you gave the hash already, or the rule has hash_value: false, add --not-secret and keep your key",
-        quoted(&hashed)
-    )))
 }
 
 /// Returns warnings if the override may not do what was meant: the key is still denied, or loses its usage or its

@@ -149,8 +149,9 @@ async fn health_names_an_override_on_a_plain_secret_and_the_command_that_moves_i
     apply(&admin, &yearly("envoy/year", 5)).await;
     let tool = |line: &str| run("quorate", line.split(' ').chain(["--endpoints", &cluster.endpoints()[0]]));
     let hashed = "d|api_key=ba7816bf8f01cfea414140de5dae2223";
-    let refused = tool("override set envoy/year d|api_key=abc --limit 0");
-    assert!(refused.code == 2 && refused.stderr.contains(hashed) && !refused.stderr.contains("abc"), "{refused:?}");
+    for refused in ["override set envoy/year d|api_key=abc --limit 0", "block envoy/year d|api_key=abc 1h"].map(tool) {
+        assert!(refused.code == 2 && refused.stderr.contains(hashed) && !refused.stderr.contains("abc"), "{refused:?}");
+    }
     assert!(admin.override_list(None).await.expect("a node answers").is_empty());
     assert_eq!(tool("override set envoy/year d|api_key=abc --limit 0 --reason leaked --not-secret").code, 0);
     let health = until("the advice", || async { Some(tool("cluster health")).filter(|health| health.code == 0) }).await;

@@ -21,7 +21,8 @@ spec:
       {{- include "quorate.podMetadata" (list . "gateway" $values "gateway" dict) | nindent 6 }}
     spec:
       {{- include "quorate.spreadPodSpec" $gateway | nindent 6 }}
-      terminationGracePeriodSeconds: 30
+      # A gateway that stops in an outage waits up to 45 s with Envoy's reports.
+      terminationGracePeriodSeconds: 70
       {{- if not $values.tokenSecret }}
       {{- include "quorate.tls.initContainers" $gateway | nindent 6 }}
       {{- end }}
