@@ -122,6 +122,20 @@ impl Pair {
             lasts: has_quorum_without(&[Trouble::FullDisk]),
         })
     }
+
+    /// Returns whether a majority of `voters` is healthy, and can call each other. Only then is an election sure to succeed:
+    /// a node that cannot call out may have the longest log, so that it can neither win nor vote for another.
+    pub fn has_healthy_majority(&self, voters: &[MachineId]) -> bool {
+        let is_healthy = |voter: &MachineId| {
+            self.faults
+                .iter()
+                .all(|(trouble, victim, _)| victim != voter || *trouble == Trouble::Sick(Symptom::NodeLink))
+        };
+        let healthy = Vec::from_iter(voters.iter().copied().filter(is_healthy));
+        // At most one link is broken, and a majority can use either of its ends.
+        let has_cut = healthy.iter().any(|from| healthy.iter().any(|to| !self.can_call(*from, *to)));
+        (healthy.len() - usize::from(has_cut)) * 2 > voters.len()
+    }
 }
 
 #[cfg(test)]
@@ -134,5 +148,16 @@ mod tests {
         let before = pair.service(&[0, 1, 2], None);
         assert_eq!(before, Some(Service { is_fast: true, lasts: true }));
         assert_eq!([0, 1, 2].map(|gone| is_worse(before, pair.service(&[0, 1, 2], Some(gone)))), [true, true, false]);
+    }
+
+    #[test]
+    fn healthy_majority_has_no_faulty_node_and_at_most_one_end_of_a_broken_link() {
+        let beside_a_dead_node = |fault| Pair { faults: vec![fault, (Trouble::Down, 2, 0)] };
+        let link = Trouble::Sick(Symptom::NodeLink);
+        for (fault, of_three) in [((Trouble::NoCallsOut, 1, 0), false), ((link, 1, 0), false), ((link, 1, 2), true)] {
+            let pair = beside_a_dead_node(fault);
+            assert_eq!(pair.has_healthy_majority(&[0, 1, 2]), of_three, "{fault:?}");
+            assert!(pair.has_healthy_majority(&[0, 1, 2, 3, 4]), "{fault:?}");
+        }
     }
 }

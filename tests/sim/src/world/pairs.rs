@@ -22,7 +22,7 @@ use super::operator::{OperatorTask, Request};
 use crate::check::stays_up;
 use crate::common::coverage::Fault;
 use crate::common::layout::{MachineId, machine_of};
-use crate::schedule::pair::{Pair, Service, Trouble, is_worse};
+use crate::schedule::pair::{Pair, Trouble, is_worse};
 use crate::schedule::sickness::Symptom;
 
 /// The time for which checks are measured, before the command and after it, in microseconds.
@@ -123,11 +123,13 @@ impl World {
         self.shared.observer.observations().hung_disk = None;
         self.shared.observer.observations().full_disk = None;
         self.keeps_drained_down = false;
-        // A full disk that every quorum needs may stop the service at any time. The first measurement has not seen what a
-        // late fault does by itself, so the model has to say that.
-        let is_due = |service: Service| service.lasts && (service.is_fast || early_count == 2);
-        let mut services = before.shards.iter().map(|it| pair.service(&machines(&before, &it.replicas), None));
-        if was_prompt && services.all(|service| service.is_some_and(is_due)) {
+        let is_due = |voters: Vec<MachineId>| match early_count {
+            // A full disk that every quorum needs may stop the service at any time.
+            2 => pair.service(&voters, None).is_some_and(|service| service.lasts),
+            // The first measurement has not seen what a late fault does by itself, so the guarantee has to say that.
+            _ => pair.has_healthy_majority(&voters),
+        };
+        if was_prompt && before.shards.iter().all(|shard| is_due(machines(&before, &shard.replicas))) {
             self.judge(stays_up::served_promptly(&self.history.ops(), self.client_count(), &window));
         }
         // A removal may still wait, and one whose answer was lost may have started.
