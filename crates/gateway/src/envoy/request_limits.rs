@@ -173,7 +173,8 @@ impl RequestLimits {
     /// the other rules say. If no other rule could deny it, the call does fail, so that Envoy's `failure_mode_deny` decides.
     fn set_missing_aside(&mut self) {
         let has_enforced = self.hits.iter().any(|hit| !hit.terms.is_shadow);
-        if self.hits.iter().any(|hit| !hit.lacks_policy && !(hit.terms.is_shadow && has_enforced)) {
+        let is_moot = |hit: &Hit| hit.lacks_policy || (hit.terms.is_shadow && has_enforced);
+        if !self.hits.iter().all(is_moot) {
             self.missing.extend(self.hits.extract_if(.., |hit| hit.lacks_policy));
         }
     }

@@ -225,8 +225,6 @@ async fn new_anchor_needs_a_plan_with_a_calendar() {
     for command in [
         "plan assign a free --anchor 2026-03-15",
         "plan assign a free --anchor 2026-03-15 --at 4000000000",
-        "plan sync a free --anchor 2026-03-15",
-        "plan sync a pro --next free --next-anchor 2026-03-15 --at 4000000000",
         &format!("plan import {}", file.path().display()),
     ] {
         let refused = quorate(&cluster, &Vec::from_iter(command.split(' ')));
@@ -234,9 +232,9 @@ async fn new_anchor_needs_a_plan_with_a_calendar() {
     }
     assert!(admin.plan_subscriptions(None, None).await.expect("the keys are listed").items.is_empty());
 
-    // The next plan can use the anchor, and a webhook repeats it after a downgrade.
+    // A webhook sends the anchor with every plan, also a new one with a downgrade.
     output(&cluster, "plan sync a free --anchor 2026-03-15 --next pro --at 4000000000");
     output(&cluster, "plan sync b pro --anchor 2026-03-15");
-    output(&cluster, "plan sync b free --anchor 2026-03-15");
-    assert!(output(&cluster, "plan sync b pro").starts_with("b: plan pro, anchor 2026-03-15"));
+    assert!(output(&cluster, "plan sync b free --anchor 2026-04-01").starts_with("b: plan free"));
+    assert!(output(&cluster, "plan sync b pro").starts_with("b: plan pro, anchor 2026-04-01"));
 }

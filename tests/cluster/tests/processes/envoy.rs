@@ -135,6 +135,8 @@ async fn tool_finds_a_hashed_key_from_its_plain_text() {
     assert!(!tool("override ls").stdout.contains("abc"));
     assert!(tool("audit --key abc").stdout.contains(hash));
     let unused = tool("block api d|route=a|key=unused 1h");
+    assert!(unused.code == 2 && unused.stderr.contains("--not-secret"), "{unused:?}");
+    let unused = tool("explain d|route=a|key=unused");
     assert!(unused.stderr.contains("active keys like it look hashed"), "{unused:?}");
 
     let mut secret = tempfile::NamedTempFile::new().unwrap();
