@@ -7,7 +7,7 @@
 //! once cannot excuse each other, while a step that changes nothing for callers always passes.
 //!
 //! The evidence is each leader's report on who acknowledges its entries and how fast, and each node's on its links and its
-//! disk. A node is as slow as the worse of the two shows, because the leader's measurement lags a new fault.
+//! disk. For the future, a node is as slow as the worse of the two shows, because the leader's measurement lags a new fault.
 
 use std::collections::BTreeSet;
 
@@ -278,11 +278,13 @@ impl<'a> Majority<'a> {
             self.leading_replica().filter(|leader| leader.node != node.0 && !self.is_sick(NodeId(leader.node)));
         let measured = leader.and_then(|leader| leader.acknowledgments.iter().find(|follower| follower.node == node.0));
         let estimate_us = status.sync_us.saturating_add(status.round_trip_us);
-        let has_symptom = self.warns(node, &DELAYS_COMMITS) && !(self.keeps_leader && measured.is_some());
+        // Under its present leader, a node that cannot call out may acknowledge at once, whatever it thinks of itself.
+        let is_measured = self.keeps_leader && measured.is_some();
+        let has_symptom = !is_measured && (self.warns(node, &DELAYS_COMMITS) || is_late(estimate_us));
         // An idle cluster has forgotten the deadlines of its callers.
         let stall = deadline_us.map_or(caps::SUSTAINED_SYNC_ADVICE_THRESHOLD, |_| caps::DISK_PROBE_TIMEOUT);
         let is_stalled = u128::from(status.sync_us) >= stall.as_micros();
-        has_symptom || is_stalled || is_late(estimate_us) || measured.is_some_and(|it| is_late(it.latency_us))
+        has_symptom || is_stalled || measured.is_some_and(|it| is_late(it.latency_us))
     }
 
     fn is_nearly_full(self, node: NodeId) -> bool {
@@ -371,6 +373,10 @@ mod tests {
             ("2 has acknowledged, 2 stalls", [sick, OK, sick]),
             ("2 has acknowledged, 2 syncs slowly", [sick, OK, sick]),
             ("2 has acknowledged, 2 is far", [sick, OK, sick]),
+            (
+                "3 has acknowledged, 3 is far, 3 cannot reach 1, 2 syncs slowly",
+                [sick, Err(Harm::BrokenLink(NodeId(1), NodeId(3))), sick],
+            ),
             ("2 disk_probe_unfinished, 2 stalls, 3 syncs slowly", [TOO_FEW, OK, TOO_FEW]),
             ("1 disk_probe_unfinished, 2 disk_probe_unfinished, 3 down", [TOO_FEW; 3]),
             ("3 disk_hung, 2 cannot reach 1", [TOO_FEW, TOO_FEW, OK]),
