@@ -77,6 +77,14 @@ impl Pair {
         (Pair { faults: first.to_vec() }, Pair { faults: rest.to_vec() })
     }
 
+    /// Returns these faults for a model in which the node that cannot be called leads nothing. It receives no entries, so
+    /// its logs are too short to win an election, and it gives as little service as a dead node.
+    pub fn with_uncalled_follower(&self) -> Pair {
+        let mut faults = self.faults.clone();
+        faults.iter_mut().filter(|fault| fault.0 == Trouble::NoCallsIn).for_each(|fault| fault.0 = Trouble::Down);
+        Pair { faults }
+    }
+
     /// Returns the machine that has `trouble`, if any.
     pub fn victim_of(&self, trouble: Trouble) -> Option<MachineId> {
         self.faults.iter().find(|fault| fault.0 == trouble).map(|fault| fault.1)
@@ -99,7 +107,7 @@ impl Pair {
     }
 
     fn has(&self, machine: MachineId, troubles: &[Trouble]) -> bool {
-        troubles.iter().any(|trouble| self.victim_of(*trouble) == Some(machine))
+        self.faults.iter().any(|(trouble, victim, _)| *victim == machine && troubles.contains(trouble))
     }
 
     fn can_call(&self, from: MachineId, to: MachineId) -> bool {

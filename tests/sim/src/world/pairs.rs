@@ -9,7 +9,7 @@
 //! Two checkers require that the service is no worse afterward. `safe commands` goes by a model of the injected faults,
 //! which also knows what a full disk will do later. `stays up` goes by the clients' checks, whatever the answer was.
 
-use quorate_core::NodeId;
+use quorate_core::{GroupId, NodeId};
 use quorate_node::control::ControlState;
 use quorate_proto::{trailers, v1};
 use rand::RngExt as _;
@@ -100,6 +100,9 @@ impl World {
         self.run_for(lead);
 
         let before = self.control_state().expect("a node is running");
+        let leaders = machines(&before, &self.latest_leaders(&before));
+        let uncalled_leads = pair.victim_of(Trouble::NoCallsIn).is_some_and(|machine| leaders.contains(&machine));
+        let pair = if uncalled_leads { pair } else { pair.with_uncalled_follower() };
         let members = self.members(&before);
         let (machine, target) = *members.choose(&mut self.random).expect("a cluster has members");
         let mut request = self.draw_command(&before, target);
@@ -137,6 +140,13 @@ impl World {
             self.last_request_at = self.now;
             self.task = Some(OperatorTask::CancelRemoval(machine, target));
         }
+    }
+
+    /// Returns the leader of each shard's latest term that has had one.
+    fn latest_leaders(&self, state: &ControlState) -> Vec<NodeId> {
+        let observations = self.shared.observer.observations();
+        let latest = |group: GroupId| observations.leaders.range((group, 0)..=(group, u64::MAX)).next_back();
+        state.shards.iter().filter_map(|shard| Some(*latest(shard.id.into())?.1)).collect()
     }
 
     /// Sends `request` to one answering node after the other, and to the `target` last, until one gives a final answer.
