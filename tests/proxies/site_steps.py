@@ -432,6 +432,14 @@ def nginx_site_can_close_the_connection(deployment: Deployment) -> None:
         expect("statuses", [nginx.status(path) for path in ("/", "/drop", "/bad", "/")], [200, None, 502, 200])
 
 
+def nginx_site_decides_about_compression(deployment: Deployment) -> None:
+    page = f"default_type text/html; return 200 {'a' * 100};"
+    pages = f"location /public {{ {page} }} location /secret {{ gzip off; {page} }}"
+    with site(deployment, "nginx", {HTTP: "gzip on;", SERVER: pages}) as nginx:
+        replies = [nginx.send(path, {"Accept-Encoding": "gzip"}) for path in ("/public", "/secret")]
+        expect("encodings", [reply.headers["Content-Encoding"] for reply in replies], ["gzip", None])
+
+
 def caddy_sign_in_comes_after_the_limits(deployment: Deployment) -> None:
     basic = f"basic_auth /login {{\nkim {HASH}\n}}\n"
     sso = "forward_auth /login 127.0.0.1:3000 {\nuri /sso\n}\n"
@@ -442,15 +450,37 @@ def caddy_sign_in_comes_after_the_limits(deployment: Deployment) -> None:
             caddy.expect_sign_in(what, credentials)
 
 
-def caddy_second_site_is_limited(deployment: Deployment) -> None:
+def caddy_site_by_the_manual(directives: str, on_error: str) -> str:
     manual = (SHIPPED.parents[1] / "docs/gateway/forward-auth.md").read_text()
     block = manual.split("```caddyfile\n")[1].split("```")[0]
     block = block.replace("shop.example {", f"http://shop.example:8000 {{\nbind {HOST}")
-    block = block.replace("# The site's", f"respond shop\nbasic_auth /login {{\nkim {HASH}\n}}\n#")
+    return block.replace("# The site's", f"{directives}\n#").replace("# Its directives", f"{on_error}\n#")
+
+
+def caddy_second_site_is_limited(deployment: Deployment) -> None:
+    block = caddy_site_by_the_manual(f"respond shop\nbasic_auth /login {{\nkim {HASH}\n}}", "respond sorry")
     with site(deployment, "caddy", {"# Every site block": block}) as caddy:
         shop = replace(caddy, name="shop.example")
         expect("the second site", shop.send("/").body, b"shop")
         shop.expect_sign_in("the second site", PASSWORD)
+
+
+def caddy_error_page_needs_a_grant(deployment: Deployment) -> None:
+    closed = f"{HOST}:8001"
+    block = caddy_site_by_the_manual(f"reverse_proxy {closed}", "respond private")
+    with site(deployment, "caddy", {"# Every site block": block}) as caddy:
+        expect("the page if the application is down", replace(caddy, name="shop.example").send("/").body, b"private")
+    # A first, unreachable gateway fails in the same way, but only for this path.
+    down = {"# Every site block": block, "\tforward_auth 127": f"forward_auth /down {closed} {{\nuri /auth\n}}\n"}
+    with site(deployment, "caddy", down) as caddy:
+        reply = replace(caddy, name="shop.example").send("/down")
+        expect("the answer if the gateway is down", (reply.status, reply.body), (502, b""))
+
+
+def caddy_passes_no_upgrade_to_http2(deployment: Deployment) -> None:
+    with site(deployment, "caddy", {}) as caddy:
+        seen = json.loads(caddy.send("/", {"Connection": "Upgrade", "Upgrade": "h2c"}).body)
+        expect("an upgrade to HTTP/2", seen.get("upgrade"), None)
 
 
 def traefik_further_entry_point_serves_nothing_without_limits(deployment: Deployment) -> None:
@@ -489,7 +519,13 @@ STEPS: dict[str, list[Callable[[Deployment], None]]] = {
         nginx_sites_keep_client_certificates,
         nginx_site_gets_only_a_plain_tls_name,
         nginx_site_can_close_the_connection,
+        nginx_site_decides_about_compression,
     ],
-    "caddy": [caddy_sign_in_comes_after_the_limits, caddy_second_site_is_limited],
+    "caddy": [
+        caddy_sign_in_comes_after_the_limits,
+        caddy_second_site_is_limited,
+        caddy_error_page_needs_a_grant,
+        caddy_passes_no_upgrade_to_http2,
+    ],
     "traefik": [traefik_router_with_a_sign_in_is_limited, traefik_further_entry_point_serves_nothing_without_limits],
 }
