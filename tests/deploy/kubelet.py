@@ -1,7 +1,7 @@
 """Stands in for a kubelet: runs the pods of one namespace as processes on loopback.
 
 It rewrites a pod's paths to temporary directories, and the nodes' names to ports. Like a real kubelet, it resolves
-variables at each start of a container, updates mounted ConfigMaps only after a delay and not once the pod is deleted,
+variables only at each start of a container, updates mounted ConfigMaps after a delay and not once the pod is deleted,
 and runs the preStop hook before SIGTERM.
 """
 
@@ -68,6 +68,8 @@ class Pod(threading.Thread):
         self.log = self.root / "log"
         self.log.touch()
         self.volumes: dict[str, Path] = {}
+        # The variables of the container that was started last. Commands in that container inherit them.
+        self.env: dict[str, str] = {}
         self.reported: Json = {}
         self.restarts = 0
         self.last_state: Json = {}
@@ -145,9 +147,10 @@ class Pod(threading.Thread):
 
     def spawn(self, container: Json, words: list[str] | None = None) -> subprocess.Popen[bytes]:
         command = self.command(container, words or container["command"] + container.get("args", []))
+        if not words:
+            self.env = self.environment(container)
         with self.log.open("ab") as log:
-            env = self.environment(container)
-            return subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            return subprocess.Popen(command, env=self.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def report(self, phase: str, state: Json, is_ready: bool = False) -> None:
         container = {"name": self.container["name"], "image": self.container["image"], "imageID": ""}
@@ -212,7 +215,11 @@ class Pod(threading.Thread):
         code = 1
         while not self.is_deleted():
             if self.has_image():
-                code = self.run_container()
+                try:
+                    code = self.run_container()
+                except Missing:
+                    time.sleep(POLL_SECONDS)
+                    continue
                 if self.spec["restartPolicy"] == "Never" or (self.spec["restartPolicy"], code) == ("OnFailure", 0):
                     break
                 self.last_state, self.restarts = {"terminated": {"exitCode": code}}, self.restarts + 1

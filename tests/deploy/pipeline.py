@@ -18,10 +18,11 @@ VALUES = Path(__file__).resolve().parent / "values/pipeline.yaml"
 WAIT = ("--wait", "--timeout=10m")
 # Far less than Helm's timeout.
 AT_ONCE_SECONDS = 60
+ONE_NODE = ("replicaCount=1", "cluster.initialMembers=1")
 
 
 class Pipeline:
-    """Installs a release with three nodes, which is revision 1. `settings` go into every command."""
+    """Installs a release as revision 1, by default with three nodes. `settings` go into every command."""
 
     def __init__(self, site: Site, connect: Connect, chart: str | Path, *settings: str) -> None:
         self.site, self.chart = site, chart
@@ -59,6 +60,10 @@ class Pipeline:
     def expect_status(self, expected: str) -> None:
         status = json.loads(self.helm("status", "quorate", "--output=json"))["info"]["status"]
         expect(status == expected, f"the release is {status}, not {expected}")
+
+    def running_revision(self) -> str:
+        history = json.loads(self.helm("history", "quorate", "--output=json"))
+        return str(max(each["revision"] for each in history if each["status"] == "deployed"))
 
     def expect_refusal(self, *arguments: str, saying: str) -> None:
         """Expects that an upgrade fails with this reason, and changes neither the nodes nor the policies."""
@@ -196,9 +201,85 @@ def policies(pipeline: Pipeline) -> None:
     passed("a bad policy file fails the upgrade at once, with the reason, and the next upgrade works")
 
 
+def repairing_rollback(pipeline: Pipeline) -> None:
+    """Follows "Roll back while a node is down" in the manual."""
+    site = pipeline.site
+
+    def set_strategy(strategy: Json) -> None:
+        site.kubectl("patch", "statefulset", "quorate", "-p", json.dumps({"spec": {"updateStrategy": strategy}}))
+
+    with pipeline.load.step("a rollback repairs one node of three before it restarts the others"):
+        pipeline.scale(3)
+        revision = pipeline.running_revision()
+        pipeline.helm(*pipeline.upgrade_command("--set=node.podAnnotations.changed=once", *WAIT))
+        wait_until_healthy(site)
+        site.kubectl("set", "image", "pod/quorate-0", "node=localhost/missing:0")
+        site.kubectl("wait", "pod/quorate-0", "--for=condition=Ready=false", "--timeout=2m")
+        before = identities(site, "pods", "node")
+        set_strategy({"type": "OnDelete", "rollingUpdate": None})
+        pipeline.helm("rollback", "quorate", revision)
+        time.sleep(5)
+        expect(identities(site, "pods", "node") == before, "the rollback has restarted a node")
+        site.kubectl("delete", "pod", "quorate-0")
+        wait_for("a healthy cluster", lambda: site.quorate("cluster", "health"))
+        wait_for("a ready node", lambda: site.kubectl("wait", "pod/quorate-0", "--for=condition=Ready"))
+        set_strategy({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}})
+        wait_for("new pods", lambda: not identities(site, "pods", "node").items() & before.items())
+    pipeline.grow()
+
+
+def reinstall(pipeline: Pipeline) -> None:
+    site = pipeline.site
+    pipeline.helm("uninstall", "quorate")
+    wait_for("the end of the pods", lambda: not identities(site, "pods", "node"))
+    install = ("install", "quorate", pipeline.chart, *pipeline.values, *WAIT, "--wait-for-jobs")
+    done = site.try_helm(*install)
+    expect("Install with replicaCount=5" in done.stderr, f"three of five nodes are not refused: {done.stderr}")
+    pipeline.helm(*install, "--set=replicaCount=5")
+    wait_until_healthy(site)
+    with pipeline.load.step(
+        "an uninstall ends all pods, and only an install of all five nodes continues with their data"
+    ):
+        pipeline.expect_nodes(5)
+
+
+def from_one_node(pipeline: Pipeline) -> None:
+    """Takes a release that was installed with ONE_NODE."""
+    site = pipeline.site
+    with pipeline.load.step("an upgrade grows one node to three"):
+        pipeline.helm(*pipeline.upgrade_command("--set=replicaCount=3", *WAIT))
+        pipeline.expect_nodes(3)
+        wait_for(
+            "three replicas",
+            lambda: all(
+                len(shard["replicas"]) == 3
+                for shard in json.loads(site.quorate("cluster", "status", "--output=json"))["shards"]
+            ),
+        )
+    before = identities(site, "pods", "node")
+    with pipeline.load.step("after a rollback to one node all three serve, and an upgrade gives them pods again"):
+        pipeline.helm("rollback", "quorate", "1", "--timeout=45s")
+        pipeline.expect_status("deployed")
+        # Pods that did not wait would be gone by then.
+        time.sleep(20)
+        expect(identities(site, "pods", "node") == before, "the rollback has stopped a node")
+        pipeline.expect_refusal(saying="set replicaCount=3")
+        pipeline.scale(3)
+        kept = {("quorate-0", before["quorate-0"])}
+        wait_for("two new pods", lambda: identities(site, "pods", "node").items() & before.items() == kept)
+        pipeline.expect_nodes(3)
+    pipeline.helm("uninstall", "quorate")
+    wait_for("the end of the pods", lambda: not identities(site, "pods", "node"))
+    passed("an uninstall ends all pods")
+
+
+# `reinstall` comes last, because it begins a new history.
 STEPS: dict[str, Callable[[Pipeline], None]] = {
     step.__name__.replace("_", "-"): step
-    for step in (one_upgrade, two_upgrades, rollback, automatic_rollback, unfinished_shrink, unsafe_shrink, policies)
+    for step in (
+        *(one_upgrade, two_upgrades, rollback, automatic_rollback, unfinished_shrink, unsafe_shrink, policies),
+        *(repairing_rollback, reinstall),
+    )
 }
 
 

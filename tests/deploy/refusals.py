@@ -6,6 +6,7 @@ It needs micromamba, openssl and the repository's history. HELM names another He
 
 import argparse
 import json
+import shlex
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -58,6 +59,70 @@ def restarting(release: Release, _: Path) -> None:
     release.report(3, state={**REMOVED, **RUNNING})
     release.refuses("image.tag=next", saying=("pod quorate-3 is not ready",))
     passed("an upgrade may not rename the nodes, or restart them while a member is down; a removed node is no member")
+
+
+def reinstalling(release: Release, _: Path) -> None:
+    def write_claims(*ordinals: int) -> None:
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        labels = {f"app.kubernetes.io/{key}": "quorate" for key in ("name", "instance")}
+        labels["app.kubernetes.io/component"] = "node"
+        claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": spec}
+        release.apply(*({**claim, "metadata": {"name": f"data-quorate-{n}", "labels": labels}} for n in ordinals))
+
+    def error(*settings: str) -> str:
+        done = attempt(
+            *release.helm("install", "quorate", CHART, "--dry-run=server", *(f"--set={s}" for s in settings))
+        )
+        return done.stderr if done.returncode else ""
+
+    def leave_behind(count: int) -> None:
+        """Without policies, the hooks of an install need no pod."""
+        run(*release.helm("install", "quorate", CHART, f"--set=replicaCount={count},restore=true"))
+        run(*release.helm("uninstall", "quorate"))
+
+    def expect_members(count: int) -> None:
+        addresses = ",".join(f"quorate-{n}:7600" for n in range(count))
+        release.kubectl("patch", "configmap/quorate-members", "-p", json.dumps({"data": {"expected": addresses}}))
+
+    five = "Install with replicaCount=5"
+    write_claims(*range(5))
+    expect(five in error(), "claims of which nothing is known are left out")
+    leave_behind(3)
+    expect(not error(), "the claims of removed nodes are taken for members")
+    expect_members(5)
+    expect(five in error(), "the nodes that a rollback has added are left out")
+    leave_behind(5)
+    expect(five in error() and five in error("replicaCount=4"), "members are left out")
+    expect(not error("replicaCount=5") and not error("replicaCount=6"), "all members are refused")
+    expect(not error("restore=true"), "a restore is refused")
+    expect_members(3)
+    expect(five in error(), "the members that a failed shrink has kept are left out")
+    release.kubectl(*shlex.split(error().split("run: kubectl ")[1]), "--wait=false")
+    expect(not error(), "an install without claims is refused")
+    passed("an install on old claims must run all their members")
+
+
+def conflicting(release: Release, _: Path) -> None:
+    release.install("replicaCount=5")
+    for count in (4, 5):
+        release.kubectl("scale", "statefulset/quorate", f"--replicas={count}")
+    release.allows("gateway.replicaCount=1")
+    if run(*release.helm("version", "--short")).startswith("v3."):
+        release.upgrade("replicaCount=3")
+        passed("Helm 3 has no conflict with `kubectl scale`")
+        return
+    release.kubectl("set", "image", "statefulset/quorate", "node=other")
+    release.refuses("replicaCount=3", saying=("kubectl-set", "--force-conflicts"))
+    refusal = attempt(*release.upgrade_command("replicaCount=3")).stderr
+    release.kubectl(*shlex.split(refusal.split("upgrade: kubectl ")[1]))
+    release.upgrade("replicaCount=3")
+    expect(release.replicas() == 3, "the command in the refusal has not ended the conflict")
+
+    release.kubectl("scale", "statefulset/quorate", "--replicas=2")
+    run(*release.upgrade_command("replicaCount=4"), "--force-conflicts")
+    release.kubectl("rollout", "restart", "statefulset/quorate")
+    release.upgrade("replicaCount=3")
+    passed("a shrink that would end in a conflict with kubectl is refused, with a command that ends the conflict")
 
 
 def exposure(release: Release, _: Path) -> None:
@@ -267,7 +332,7 @@ def rendering(release: Release, _: Path) -> None:
 
 SCENARIOS: tuple[Callable[[Release, Path], None], ...] = (
     *(restarting, exposure, restoring, changing_the_ca, rotating_the_ca, migrating, single_node, cert_manager),
-    *(from_the_last_release, rendering),
+    *(reinstalling, conflicting, from_the_last_release, rendering),
 )
 
 

@@ -13,10 +13,11 @@ from pathlib import Path
 from common import Server, attempt, expect, run, run_test
 from control_plane import CHART, Release, control_plane, released_chart
 from kubelet import Kubelet
-from pipeline import STEPS, WAIT, Pipeline, run_pipeline
+from pipeline import ONE_NODE, STEPS, WAIT, Pipeline, from_one_node, run_pipeline
 
 CONTROLLERS = ("statefulset", "deployment", "replicaset", "serviceaccount")
 LAST_RELEASE = "last-release"
+SINGLE_NODE = "single-node"
 
 
 class Processes(Release):
@@ -33,9 +34,8 @@ class Processes(Release):
         pods = self.kubelet.named("quorate-0")
         expect(pods, "there is no pod quorate-0")
         pod = pods[0]
-        return run(
-            *pod.command(pod.container, ["quorate", *arguments]), stdin=stdin, env=pod.environment(pod.container)
-        )
+        expect("QUORATE_ENDPOINTS" in pod.env, "the node of quorate-0 has not started")
+        return run(*pod.command(pod.container, ["quorate", *arguments]), stdin=stdin, env=pod.env)
 
     def connect(self) -> AbstractContextManager["Service"]:
         return nullcontext(Service(self.kubelet, self.read_secret("quorate-gateway-listener")["ca.crt"]))
@@ -76,14 +76,15 @@ def from_the_last_release(site: Processes) -> None:
         pipeline.helm("rollback", "quorate", "2", *WAIT)
         pipeline.expect_nodes(5)
     with pipeline.load.step("that chart's hook refuses to delete two members, and `helm rollback` frees the release"):
+        running = pipeline.running_revision()
         expect(site.try_helm("rollback", "quorate", "1").returncode != 0, "the rollback is not refused")
         pipeline.expect_status("pending-rollback")
-        pipeline.helm("rollback", "quorate", *WAIT)
+        pipeline.helm("rollback", "quorate", running, *WAIT)
         pipeline.expect_nodes(5)
 
 
 def main() -> None:
-    names = [*STEPS, LAST_RELEASE]
+    names = [*STEPS, SINGLE_NODE, LAST_RELEASE]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("programs", type=Path, help="the directory of quorate, quorated and quorate-gateway")
     parser.add_argument("--only", nargs="+", choices=names, default=names, help="the steps to run")
@@ -94,6 +95,9 @@ def main() -> None:
         if steps := [name for name in arguments.only if name in STEPS]:
             with processes(directory, "pipeline", programs) as site:
                 run_pipeline(Pipeline(site, site.connect, CHART), steps)
+        if SINGLE_NODE in arguments.only:
+            with processes(directory, SINGLE_NODE, programs) as site:
+                from_one_node(Pipeline(site, site.connect, CHART, *ONE_NODE))
         if LAST_RELEASE in arguments.only:
             images = {"quorate:0.7.0": (arguments.released or programs).resolve()}
             with processes(directory, LAST_RELEASE, programs, images) as site:

@@ -7,6 +7,9 @@
 //! ```
 //!
 //! A rollback is not refused for a problem that can pass, because a failed rollback hook leaves Helm's release pending.
+//! Nor is one to too few nodes for a shard's replicas. Their removals stay open, and the nodes serve until an upgrade
+//! cancels those. The cluster's state is the only signal that reaches a pod after its deletion.
+//!
 //! Removal does not revoke a node's certificate here: its pod uses it again if the shrink is taken back.
 
 use std::cmp::Reverse;
@@ -24,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::connect;
 use crate::diagnose::removal_blocker;
-use crate::endpoints::Nodes;
+use crate::endpoints::{Endpoints, Nodes};
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::note;
@@ -39,6 +42,8 @@ const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(45);
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a rollback waits. A kubelet updates the list that `leave` reads within 90 s, and Helm waits for 5 minutes.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a node that cannot be removed outlives the kept nodes. A restart of those takes less.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(300);
 /// A shard that has this many replicas keeps them.
 const KEPT_REPLICAS: usize = 3;
 
@@ -72,7 +77,9 @@ pub(super) async fn shrink(global: &Global, args: ShrinkArgs) -> Outcome {
     let (keep, started) = (&args.keep.0, Instant::now());
     match connect::cluster(global).await {
         Ok(status) => {
-            ensure_enough_nodes(&status, keep)?;
+            if !args.rollback {
+                ensure_enough_nodes(&status, keep)?;
+            }
             cancel_removals(global, &status, |node| is_listed(keep, &node.address)).await;
         }
         Err(failure) if !is_listening(global, &args.next).await => {
@@ -85,6 +92,13 @@ pub(super) async fn shrink(global: &Global, args: ShrinkArgs) -> Outcome {
     let mut remover = Remover::new(global);
     loop {
         let state = remover.advance(is_surplus).await;
+        if args.rollback
+            && let Err(failure) = ensure_enough_nodes(&remover.status, keep)
+            && open_removals(global, &remover.status, is_surplus).await
+        {
+            note(&format!("quorate: warning: the deleted pods go on running their nodes: {}", failure.message));
+            return Ok(Code::Ok);
+        }
         if args.rollback && state != State::Done && started.elapsed() >= ROLLBACK_TIMEOUT {
             note("quorate: the rollback goes on; each deleted pod runs its node until the removal has finished");
             return Ok(Code::Ok);
@@ -113,18 +127,31 @@ async fn give_up(global: &Global, status: &StatusView, is_surplus: impl Fn(&Node
 /// Returns once the node may stop: it is kept, it was removed, or the cluster is down anyway.
 pub(super) async fn leave(global: &Global, args: LeaveArgs) -> Outcome {
     let file = args.keep_file.display();
-    let keep: Nodes = match tokio::fs::read_to_string(&args.keep_file).await {
-        Ok(text) => text.trim().parse().map_err(|error| Failure::usage(format!("{file}: {error}")))?,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Code::Ok),
+    let keep: Option<Nodes> = match tokio::fs::read_to_string(&args.keep_file).await {
+        Ok(text) => Some(text.trim().parse().map_err(|error| Failure::usage(format!("{file}: {error}")))?),
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
         Err(error) => return Err(Failure::failed(format!("{file} cannot be read: {error}"))),
     };
-    if is_listed(&keep.0, &args.node) {
+    let Some(keep) = keep.filter(|keep| !is_listed(&keep.0, &args.node)) else {
+        // A rollback to too few nodes does not wait for the file. It keeps at least the endpoints, the initial members.
+        let initial = global.nodes();
+        if initial.len() < KEPT_REPLICAS
+            && !is_listed(&initial, &args.node)
+            && let Ok(status) = status_from(global, &args.node).await
+            && member_at(&status, &args.node).is_some_and(is_leaving)
+        {
+            return serve_while_needed(global, &args.node, &initial).await;
+        }
         return Ok(Code::Ok);
-    }
+    };
     let mut remover = Remover::new(global);
     loop {
+        if let Ok(status) = status_from(global, &args.node).await
+            && ensure_enough_nodes(&status, &keep.0).is_err()
+        {
+            return serve_while_needed(global, &args.node, &keep.0).await;
+        }
         let state = remover.advance(|node| is_same(&node.address, &args.node)).await;
-        ensure_enough_nodes(&remover.status, &keep.0)?;
         match state {
             State::Done => return Ok(Code::Ok),
             State::Stuck(why) if remover.status.groups().all(|group| group.leader == 0) => {
@@ -133,6 +160,30 @@ pub(super) async fn leave(global: &Global, args: LeaveArgs) -> Outcome {
             _ => sleep(POLL_INTERVAL).await,
         }
     }
+}
+
+/// Keeps the node at `address` running while its removal is open, and then drains it as soon as the cluster can spare it.
+/// Gives up once the kept nodes are gone, as after an uninstall.
+async fn serve_while_needed(global: &Global, address: &str, keep: &[String]) -> Outcome {
+    note("quorate: this node cannot be removed, and serves until replicaCount is raised again");
+    let mut kept_seen = Instant::now();
+    while kept_seen.elapsed() < ORPHAN_TIMEOUT {
+        if let Ok(status) = status_from(global, address).await {
+            let Some(node) = member_at(&status, address) else { return Ok(Code::Ok) };
+            if status.nodes.iter().any(|other| other.reachable && is_listed(keep, &other.address)) {
+                kept_seen = Instant::now();
+            }
+            // A group without a leader refuses no drain, but needs the node to recover.
+            if !is_leaving(node) && status.groups().all(|group| group.leader != 0) {
+                let admin = connect::admin(&connect::prefer_other_nodes(global, &status, node))?;
+                if admin.node_drain(NodeId(node.id), false).await.is_ok() {
+                    return Ok(Code::Ok);
+                }
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Err(Failure::new(Code::Unreachable, "the node stops as a member, because none of the kept nodes answers"))
 }
 
 /// The state of the removals after one look at the cluster.
@@ -260,12 +311,13 @@ fn next_step<'a>(status: &StatusView, surplus: &[&'a NodeView]) -> Step<'a> {
 
 /// Fails if the kept nodes are too few for a shard's replicas, which no waiting changes.
 fn ensure_enough_nodes(status: &StatusView, keep: &[String]) -> Result<(), Failure> {
-    if keep.len() >= KEPT_REPLICAS || replicas_per_shard(status) < KEPT_REPLICAS {
+    if keep.len() >= KEPT_REPLICAS || status.shards.iter().all(|shard| shard.replicas.len() < KEPT_REPLICAS) {
         return Ok(());
     }
     let message = format!(
-        "the cluster cannot shrink to fewer than {KEPT_REPLICAS} nodes, because each shard has that many replicas; \
-         keep replicaCount, or restore a backup onto fewer nodes"
+        "the cluster cannot shrink to fewer than {KEPT_REPLICAS} nodes, because its shards have that many replicas; \
+         set replicaCount={}, or restore a backup onto fewer nodes",
+        status.nodes.len()
     );
     Err(Failure::new(Code::Conflict, message))
 }
@@ -279,6 +331,18 @@ fn replicas_per_shard(status: &StatusView) -> usize {
 fn serves_without(status: &StatusView, is_surplus: impl Fn(&NodeView) -> bool) -> bool {
     let is_any_running = status.nodes.iter().any(|node| node.reachable && is_surplus(node));
     status.in_cluster && !is_any_running && status.groups().all(|group| group.leader != 0)
+}
+
+/// Requests the removal of all running nodes that are `chosen`. Returns whether `status` already shows them as leaving.
+async fn open_removals(global: &Global, status: &StatusView, chosen: impl Fn(&NodeView) -> bool) -> bool {
+    let staying =
+        Vec::from_iter(status.nodes.iter().filter(|node| node.reachable && !is_leaving(node) && chosen(node)));
+    for node in &staying {
+        if let Err(failure) = request_removal(global, status, node, false).await {
+            note(&format!("quorate: {} is not leaving yet: {}", node.name(), failure.message));
+        }
+    }
+    staying.is_empty()
 }
 
 /// Takes back the unfinished removals of the running nodes that are `chosen`.
@@ -302,6 +366,15 @@ async fn request_removal(global: &Global, status: &StatusView, node: &NodeView, 
     let admin = connect::admin(&connect::prefer_other_nodes(global, status, node))?;
     admin.start_node_removal(NodeRemoval { node: NodeId(node.id), heir: None, undo }).await?;
     Ok(())
+}
+
+async fn status_from(global: &Global, address: &str) -> Result<StatusView, Failure> {
+    connect::cluster(&Global { endpoints: Some(Endpoints(vec![address.to_owned()])), ..global.clone() }).await
+}
+
+/// Returns the newest member with this address. An older one has lost its data.
+fn member_at<'a>(status: &'a StatusView, address: &str) -> Option<&'a NodeView> {
+    status.nodes.iter().filter(|node| is_same(&node.address, address)).max_by_key(|node| node.id)
 }
 
 async fn is_listening(global: &Global, address: &str) -> bool {
@@ -376,5 +449,7 @@ mod tests {
         assert_eq!(ensure_enough_nodes(&five(&[], &[]), &keep), Ok(()));
         assert_eq!(ensure_enough_nodes(&five(&[], &[]), &keep[..2]).unwrap_err().code, Code::Conflict);
         assert_eq!(ensure_enough_nodes(&view(status(2, &[&[1, 2]])), &keep[..1]), Ok(()));
+        let growing = view(status(3, &[&[1, 2, 3], &[1]]));
+        assert!(ensure_enough_nodes(&growing, &keep[..1]).unwrap_err().message.contains("replicaCount=3"));
     }
 }

@@ -8,8 +8,8 @@ metadata:
   {{- include "quorate.podMetadata" (list . "node" .Values.node "node" $annotations) | nindent 2 }}
 spec:
   {{- include "quorate.spreadPodSpec" $node | nindent 2 }}
-  # A node exits within seconds of SIGTERM. The rest of this week is for a removal that the preStop hook waits for.
-  terminationGracePeriodSeconds: 604800
+  # A node exits within seconds of SIGTERM. The preStop hook waits while the cluster needs a surplus node, however long.
+  terminationGracePeriodSeconds: 315360000
   {{- include "quorate.tls.initContainers" $node | nindent 2 }}
   containers:
     - name: node

@@ -7,6 +7,7 @@ target revision, so each revision lists the nodes that it keeps.
 2. A Job removes the other members. If that is unsafe, it fails an upgrade.
 3. A failed rollback hook would leave the release pending, so a rollback goes on. Only a rollback sets `keep`, and the
    preStop hook of a pod that is not listed there waits until its node is removed.
+4. Once an upgrade is past its removals, a second ConfigMap records the size, for an install on the same claims.
 */}}
 {{- $members := include "quorate.addresses" (list . 0 .Values.replicaCount) }}
 {{- $lists := dict "pre-install,pre-upgrade,pre-rollback" (dict "expected" $members) }}
@@ -25,6 +26,16 @@ metadata:
 data:
   {{- toYaml $data | nindent 2 }}
 {{- end }}
+
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "quorate.metadata" (list . "node" "-size") | nindent 2 }}
+  annotations:
+    {{- include "quorate.hook" (list "pre-install,pre-upgrade" 0 false) | nindent 4 }}
+data:
+  nodes: {{ int .Values.replicaCount | quote }}
 
 {{- $job := dict "root" . "weight" -1 "credentials" "shrink" }}
 {{- $next := include "quorate.addresses" (list . .Values.replicaCount (add1 .Values.replicaCount)) }}

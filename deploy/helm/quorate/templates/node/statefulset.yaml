@@ -2,6 +2,8 @@
 {{- $name := include "quorate.fullname" . }}
 {{- $pod := include "quorate.nodePod" . }}
 {{- include "quorate.refuseRename" . }}
+{{- include "quorate.refuseMissingMembers" . }}
+{{- include "quorate.refuseConflict" . }}
 {{- include "quorate.refuseSplit" (list . $pod) }}
 {{- include "quorate.refuseUnsafeRestart" (list . (sha256sum $pod)) -}}
 apiVersion: apps/v1
