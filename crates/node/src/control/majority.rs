@@ -301,8 +301,10 @@ impl<'a> Majority<'a> {
             return true;
         }
         let reports = |from, to: NodeId| self.node(from).is_some_and(|status| status.broken_links.contains(&to.0));
-        let leads_b = self.leading_replica().is_some_and(|leader| leader.node == a.0 && !leader.lagging.contains(&b.0));
-        (self.keeps_leader && leads_b && !reports(a, b)) || (!reports(a, b) && !reports(b, a))
+        // Calls in one direction are enough for a leader. It may be `a` once a slow one has handed over.
+        let is_current = |leader: &v1::ReplicaStatus| !leader.lagging.contains(&a.0) && !leader.lagging.contains(&b.0);
+        let one_way_serves = self.keeps_leader && self.leading_replica().is_some_and(is_current);
+        !reports(a, b) && (one_way_serves || !reports(b, a))
     }
 
     fn node(self, node: NodeId) -> Option<&'a v1::NodeStatus> {
@@ -376,6 +378,14 @@ mod tests {
             (
                 "3 has acknowledged, 3 is far, 3 cannot reach 1, 2 syncs slowly",
                 [sick, Err(Harm::BrokenLink(NodeId(1), NodeId(3))), sick],
+            ),
+            (
+                "1 is far, 3 cannot reach 2",
+                [
+                    Err(Harm::BrokenLink(NodeId(2), NodeId(3))),
+                    Err(Harm::SickNode(NodeId(1))),
+                    Err(Harm::SickNode(NodeId(1))),
+                ],
             ),
             ("2 disk_probe_unfinished, 2 stalls, 3 syncs slowly", [TOO_FEW, OK, TOO_FEW]),
             ("1 disk_probe_unfinished, 2 disk_probe_unfinished, 3 down", [TOO_FEW; 3]),

@@ -119,6 +119,19 @@ fn disk_that_has_just_hung_is_worse_than_a_slow_one() {
 }
 
 #[test]
+fn node_that_cannot_call_out_is_needed_beside_a_leader_that_has_just_become_slow() {
+    with_cluster(3, |world| {
+        let leader = world.shared.nodes.get(0).unwrap().leadership().leader.unwrap().0;
+        let mute = leader % 3 + 1;
+        world.apply_action(Action::BlockOutgoingCalls(world.machine_of_node(mute), FOREVER_US));
+        world.run_for(3_000_000);
+        world.delay_disk(leader, Duration::from_millis(300));
+        let refusal = world.command(leader, drain(mute)).unwrap_err();
+        assert!(refusal.message().contains(&format!("n{leader} for every decision")), "{refusal}");
+    });
+}
+
+#[test]
 fn node_that_is_cut_off_drains_itself() {
     with_cluster(3, |world| {
         world.cut_off(3, &[1, 2]);

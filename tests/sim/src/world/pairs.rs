@@ -149,14 +149,16 @@ impl World {
         state.shards.iter().filter_map(|shard| Some(*latest(shard.id.into())?.1)).collect()
     }
 
-    /// Sends `request` to one answering node after the other, and to the `target` last, until one gives a final answer.
+    /// Sends `request` to one answering node after the other, and to the `target` last unless it cannot call out, until one gives a final answer.
     /// Returns whether it was accepted.
     fn send_like_cli(&mut self, pair: &Pair, target: MachineId, request: Request) -> bool {
         let mut endpoints = self.node_machines();
         endpoints.retain(|machine| self.machines[*machine].is_up());
         endpoints.retain(|machine| pair.victim_of(Trouble::Sick(Symptom::Freeze)) != Some(*machine));
         endpoints.shuffle(&mut self.random);
-        endpoints.sort_by_key(|machine| *machine == target);
+        // An operator may name only the target. That matters if it cannot see the others.
+        let is_blind = pair.victim_of(Trouble::NoCallsOut) == Some(target);
+        endpoints.sort_by_key(|machine| (*machine == target) != is_blind);
         let deadline = self.now + COMMAND_TIMEOUT_US;
         for via in endpoints {
             let answer = self.send_and_wait(via, request, deadline - self.now);

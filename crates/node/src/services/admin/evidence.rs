@@ -142,12 +142,15 @@ async fn ask(cluster: &dyn Cluster, node: NodeId, body: Bytes) -> Result<Bytes, 
 
 /// Has `from` call `to` until that is fast once, or [`caps::EVIDENCE_TIMEOUT`] has passed.
 async fn probe_link(cluster: &dyn Cluster, from: NodeId, to: NodeId) -> Link {
-    let request = relay::request(to, Kind::Clock, Bytes::new(), caps::PROBE_TIMEOUT);
+    let (callee, kind, request) = match cluster.me() == Some(from) {
+        true => (to, Kind::Clock, Bytes::new()),
+        false => (from, Kind::Relay, relay::request(to, Kind::Clock, Bytes::new(), caps::PROBE_TIMEOUT)),
+    };
     let (mut link, mut best) = (Link::Unknown, Duration::MAX);
     let samples = async {
         for _ in 0..caps::EVIDENCE_SAMPLES {
             let sent = Instant::now();
-            match cluster.call(from, Kind::Relay, request.clone(), caps::EVIDENCE_TIMEOUT).await {
+            match cluster.call(callee, kind, request.clone(), caps::EVIDENCE_TIMEOUT).await {
                 Ok(_) => {
                     best = best.min(sent.elapsed());
                     link = Link::Works(best);
@@ -170,7 +173,7 @@ async fn probe_link(cluster: &dyn Cluster, from: NodeId, to: NodeId) -> Link {
 impl Links {
     async fn probe(cluster: &dyn Cluster, me: NodeId, peers: &[NodeId]) -> Links {
         let mut pairs = Vec::new();
-        for from in peers {
+        for from in peers.iter().chain([&me]) {
             pairs.extend(peers.iter().chain([&me]).filter(|to| *to != from).map(|to| (*from, *to)));
         }
         let links = join_all(pairs.iter().map(|(from, to)| probe_link(cluster, *from, *to))).await;
@@ -179,6 +182,7 @@ impl Links {
 
     /// Returns whether a call from `from` has reached `to`, or `None` if none could be made.
     fn reaches(&self, from: NodeId, to: NodeId) -> Option<bool> {
+        // This node's own probe may have taken a detour, which a relayed call cannot.
         if from == self.me {
             return Some(self.probes.get(&(to, from)).is_some_and(|link| *link != Link::Unknown));
         }
@@ -191,11 +195,12 @@ impl Links {
 
     /// Returns the round trip of a call from `from` to `to`, without the way to `from` and back.
     fn round_trip(&self, from: NodeId, to: NodeId) -> Option<Duration> {
-        let took = |to| match self.probes.get(&(from, to)) {
+        let took = |from, to| match self.probes.get(&(from, to)) {
             Some(Link::Works(took)) => Some(*took),
             _ => None,
         };
-        Some(took(to)?.saturating_sub(took(self.me)? / 2))
+        let way = if from == self.me { Duration::ZERO } else { took(self.me, from)? };
+        Some(took(from, to)?.saturating_sub(way))
     }
 
     /// Adds the broken and slow links of `node` to its `status`.
@@ -210,7 +215,9 @@ impl Links {
             round_trips.extend(self.round_trip(node, other).into_iter().chain(self.round_trip(other, node)).min());
         }
         let to_majority = met_by(peers.len().div_ceil(2), round_trips.into_iter()).unwrap_or_default();
-        status.round_trip_us = status.round_trip_us.max(to_majority.as_micros() as u64);
+        // A node that can call no other has measured only timeouts.
+        let own_us = if status.broken_links.len() < peers.len() { status.round_trip_us } else { 0 };
+        status.round_trip_us = own_us.max(to_majority.as_micros() as u64);
     }
 }
 
@@ -219,8 +226,8 @@ mod tests {
     use super::*;
 
     /// Returns the broken links and the round trip in milliseconds of n1 to n3, after the `probes` that n1 has made.
-    fn corrected(probes: [Link; 4]) -> [(Vec<u64>, u64); 3] {
-        let pairs = [(2, 1), (2, 3), (3, 1), (3, 2)].map(|(from, to)| (NodeId(from), NodeId(to)));
+    fn corrected(probes: [Link; 6]) -> [(Vec<u64>, u64); 3] {
+        let pairs = [(1, 2), (2, 1), (2, 3), (1, 3), (3, 1), (3, 2)].map(|(from, to)| (NodeId(from), NodeId(to)));
         let links = Links { me: NodeId(1), probes: pairs.into_iter().zip(probes).collect() };
         [1, 2, 3].map(|node| {
             let mut status = v1::NodeStatus::default();
@@ -233,13 +240,18 @@ mod tests {
     #[test]
     fn probes_show_which_end_cannot_call_and_which_node_is_far() {
         let (works, broken, unknown) = (|ms| Link::Works(Duration::from_millis(ms)), Link::Broken, Link::Unknown);
-        assert_eq!(corrected([works(4); 4]), [(vec![], 2), (vec![], 2), (vec![], 2)]);
-        assert_eq!(corrected([works(4), broken, works(4), works(4)]), [(vec![], 2), (vec![3], 2), (vec![], 2)]);
-        assert_eq!(corrected([unknown, unknown, works(4), works(4)]), [(vec![2], 2), (vec![1], 2), (vec![], 2)]);
-        assert_eq!(corrected([unknown; 4]), [(vec![2, 3], 0), (vec![1, 3], 0), (vec![1, 2], 0)]);
-        assert_eq!(
-            corrected([works(4), works(202), works(400), works(400)]),
-            [(vec![], 2), (vec![], 2), (vec![], 200)]
-        );
+        let (near, relayed, far) = (works(2), works(4), works(200));
+        for (probes, expected) in [
+            ([near, relayed, relayed, near, relayed, relayed], [(vec![], 2), (vec![], 2), (vec![], 2)]),
+            ([near, relayed, broken, near, relayed, relayed], [(vec![], 2), (vec![3], 2), (vec![], 2)]),
+            ([unknown, unknown, unknown, near, relayed, relayed], [(vec![2], 2), (vec![1], 2), (vec![], 2)]),
+            ([unknown; 6], [(vec![2, 3], 0), (vec![1, 3], 0), (vec![1, 2], 0)]),
+            ([near, relayed, works(202), far, works(400), works(400)], [(vec![], 2), (vec![], 2), (vec![], 200)]),
+            // n2 cannot call out. First n3 is far, and then n1.
+            ([near, broken, broken, far, works(400), works(400)], [(vec![], 2), (vec![1, 3], 2), (vec![], 200)]),
+            ([far, broken, broken, far, works(400), works(202)], [(vec![], 200), (vec![1, 3], 2), (vec![], 2)]),
+        ] {
+            assert_eq!(corrected(probes), expected, "{probes:?}");
+        }
     }
 }
