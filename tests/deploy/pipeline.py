@@ -204,11 +204,7 @@ def policies(pipeline: Pipeline) -> None:
 def repairing_rollback(pipeline: Pipeline) -> None:
     """Follows "Roll back while a node is down" in the manual."""
     site = pipeline.site
-
-    def set_strategy(strategy: Json) -> None:
-        site.kubectl("patch", "statefulset", "quorate", "-p", json.dumps({"spec": {"updateStrategy": strategy}}))
-
-    with pipeline.load.step("a rollback repairs one node of three before it restarts the others"):
+    with pipeline.load.step("a rollback restarts no node of three while one is down, and repairs that one"):
         pipeline.scale(3)
         revision = pipeline.running_revision()
         pipeline.helm(*pipeline.upgrade_command("--set=node.podAnnotations.changed=once", *WAIT))
@@ -216,14 +212,12 @@ def repairing_rollback(pipeline: Pipeline) -> None:
         site.kubectl("set", "image", "pod/quorate-0", "node=localhost/missing:0")
         site.kubectl("wait", "pod/quorate-0", "--for=condition=Ready=false", "--timeout=2m")
         before = identities(site, "pods", "node")
-        set_strategy({"type": "OnDelete", "rollingUpdate": None})
         pipeline.helm("rollback", "quorate", revision)
-        time.sleep(5)
+        # Pods that did not wait would be gone by then.
+        time.sleep(20)
         expect(identities(site, "pods", "node") == before, "the rollback has restarted a node")
+        expect("deletionTimestamp" in site.get("pod", "quorate-2")["metadata"], "the rollback has not begun")
         site.kubectl("delete", "pod", "quorate-0")
-        wait_for("a healthy cluster", lambda: site.quorate("cluster", "health"))
-        wait_for("a ready node", lambda: site.kubectl("wait", "pod/quorate-0", "--for=condition=Ready"))
-        set_strategy({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}})
         wait_for("new pods", lambda: not identities(site, "pods", "node").items() & before.items())
     pipeline.grow()
 

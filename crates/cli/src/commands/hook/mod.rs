@@ -2,6 +2,7 @@
 //!
 //! A hook also runs before the first install and while the cluster is down, and must not block the command that repairs it.
 
+mod restart;
 mod shrink;
 
 use clap::Subcommand;

@@ -25,6 +25,7 @@ use quorate_core::NodeId;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::restart;
 use crate::connect;
 use crate::diagnose::removal_blocker;
 use crate::endpoints::{Endpoints, Nodes};
@@ -35,7 +36,7 @@ use crate::progress::still_holds;
 use crate::views::cluster::{NodeView, StatusView};
 
 /// Interval between two looks at the cluster.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an obstacle must last to count. Elections, restarts and joins take less.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long a removal may go on without moving a replica.
@@ -45,7 +46,7 @@ const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a node that cannot be removed outlives the kept nodes. A restart of those takes less.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(300);
 /// A shard that has this many replicas keeps them.
-const KEPT_REPLICAS: usize = 3;
+pub(super) const KEPT_REPLICAS: usize = 3;
 
 /// Arguments of `hook shrink`.
 #[derive(Debug, Args)]
@@ -99,8 +100,13 @@ pub(super) async fn shrink(global: &Global, args: ShrinkArgs) -> Outcome {
             note(&format!("quorate: warning: the deleted pods go on running their nodes: {}", failure.message));
             return Ok(Code::Ok);
         }
+        // The pods must have the list before one of them is deleted.
+        let state = match state {
+            State::Done if args.rollback && restart::would_wait(&remover.status, keep) => State::Pending,
+            state => state,
+        };
         if args.rollback && state != State::Done && started.elapsed() >= ROLLBACK_TIMEOUT {
-            note("quorate: the rollback goes on; each deleted pod runs its node until the removal has finished");
+            note("quorate: the rollback goes on; each deleted pod runs its node until the cluster can spare it");
             return Ok(Code::Ok);
         }
         match state {
@@ -124,7 +130,7 @@ async fn give_up(global: &Global, status: &StatusView, is_surplus: impl Fn(&Node
     Err(Failure::new(Code::Conflict, message))
 }
 
-/// Returns once the node may stop: it is kept, it was removed, or the cluster is down anyway.
+/// Returns once the node may stop: it is kept and spare, it was removed, or the cluster is down anyway.
 pub(super) async fn leave(global: &Global, args: LeaveArgs) -> Outcome {
     let file = args.keep_file.display();
     let keep: Option<Nodes> = match tokio::fs::read_to_string(&args.keep_file).await {
@@ -132,6 +138,7 @@ pub(super) async fn leave(global: &Global, args: LeaveArgs) -> Outcome {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         Err(error) => return Err(Failure::failed(format!("{file} cannot be read: {error}"))),
     };
+    let is_rollback = keep.is_some();
     let Some(keep) = keep.filter(|keep| !is_listed(&keep.0, &args.node)) else {
         // A rollback to too few nodes does not wait for the file. It keeps at least the endpoints, the initial members.
         let initial = global.nodes();
@@ -141,6 +148,9 @@ pub(super) async fn leave(global: &Global, args: LeaveArgs) -> Outcome {
             && member_at(&status, &args.node).is_some_and(is_leaving)
         {
             return serve_while_needed(global, &args.node, &initial).await;
+        }
+        if is_rollback {
+            restart::wait_until_spare(global, &args.node).await;
         }
         return Ok(Code::Ok);
     };
@@ -368,12 +378,12 @@ async fn request_removal(global: &Global, status: &StatusView, node: &NodeView, 
     Ok(())
 }
 
-async fn status_from(global: &Global, address: &str) -> Result<StatusView, Failure> {
+pub(super) async fn status_from(global: &Global, address: &str) -> Result<StatusView, Failure> {
     connect::cluster(&Global { endpoints: Some(Endpoints(vec![address.to_owned()])), ..global.clone() }).await
 }
 
 /// Returns the newest member with this address. An older one has lost its data.
-fn member_at<'a>(status: &'a StatusView, address: &str) -> Option<&'a NodeView> {
+pub(super) fn member_at<'a>(status: &'a StatusView, address: &str) -> Option<&'a NodeView> {
     status.nodes.iter().filter(|node| is_same(&node.address, address)).max_by_key(|node| node.id)
 }
 

@@ -8,7 +8,7 @@ metadata:
   {{- include "quorate.podMetadata" (list . "node" .Values.node "node" $annotations) | nindent 2 }}
 spec:
   {{- include "quorate.spreadPodSpec" $node | nindent 2 }}
-  # A node exits within seconds of SIGTERM. The preStop hook waits while the cluster needs a surplus node, however long.
+  # A node exits within seconds of SIGTERM. The preStop hook waits while the cluster needs it in a rollback, however long.
   terminationGracePeriodSeconds: 315360000
   {{- include "quorate.tls.initContainers" $node | nindent 2 }}
   containers:

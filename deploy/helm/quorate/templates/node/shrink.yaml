@@ -6,7 +6,7 @@ target revision, so each revision lists the nodes that it keeps.
    listed, and otherwise joins again with an empty data directory.
 2. A Job removes the other members. If that is unsafe, it fails an upgrade.
 3. A failed rollback hook would leave the release pending, so a rollback goes on. Only a rollback sets `keep`, and the
-   preStop hook of a pod that is not listed there waits until its node is removed.
+   preStop hook of a pod that is not listed there waits until its node is removed. A listed one waits while another node is down.
 4. Once an upgrade is past its removals, a second ConfigMap records the size, for an install on the same claims.
 */}}
 {{- $members := include "quorate.addresses" (list . 0 .Values.replicaCount) }}
