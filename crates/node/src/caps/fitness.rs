@@ -56,6 +56,8 @@ pub(crate) const EVIDENCE_TIMEOUT: Duration = DISK_PROBE_TIMEOUT.saturating_add(
 pub(crate) const EVIDENCE_HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// Most nodes through which it is sent.
 pub(crate) const EVIDENCE_RELAYS: usize = 3;
+/// Time in which the other nodes elect a leader that calls this one, if they run while it cannot call them.
+pub(crate) const EVIDENCE_ELECTION_TIME: Duration = Duration::from_secs(2);
 /// Interval at which a command that waits for its turn asks the node that has it.
 pub(crate) const TURN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for which a node's status reports the measurement of its disk.

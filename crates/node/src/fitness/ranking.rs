@@ -61,13 +61,19 @@ impl Condition {
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
     condition: Condition,
+    /// Whether it would be fit if it were not leaving.
+    only_leaves: bool,
     is_on_probation: bool,
     is_in_leader_zone: bool,
 }
 
 impl Candidate {
-    const UNKNOWN: Candidate =
-        Candidate { condition: Condition::Unknown, is_on_probation: false, is_in_leader_zone: false };
+    const UNKNOWN: Candidate = Candidate {
+        condition: Condition::Unknown,
+        only_leaves: false,
+        is_on_probation: false,
+        is_in_leader_zone: false,
+    };
 
     fn observed(node: &Observations) -> Candidate {
         let condition = if node.is_fit {
@@ -79,7 +85,8 @@ impl Candidate {
         } else {
             Condition::Unable
         };
-        Candidate { condition, is_on_probation: node.is_on_probation, is_in_leader_zone: node.is_in_leader_zone }
+        let (is_on_probation, is_in_leader_zone) = (node.is_on_probation, node.is_in_leader_zone);
+        Candidate { condition, only_leaves: false, is_on_probation, is_in_leader_zone }
     }
 }
 
@@ -138,6 +145,7 @@ impl Ranking {
         let fitness = status.fitness.unwrap_or_default();
         let has_warnings_without_codes = status.warnings.len() > status.warning_details.len();
         let mut condition = Condition::of(&status.warning_details, &status.advice_details);
+        let only_leaves = is_leaving && condition == Condition::Fit && !fitness.unfit && !has_warnings_without_codes;
         if is_leaving || has_warnings_without_codes {
             condition = Condition::Unable;
         } else if !status.reachable {
@@ -145,7 +153,8 @@ impl Ranking {
         } else if fitness.unfit {
             condition = condition.max(Condition::Slow);
         }
-        let candidate = Candidate { condition, is_on_probation: fitness.probation_us > 0, is_in_leader_zone };
+        let candidate =
+            Candidate { condition, only_leaves, is_on_probation: fitness.probation_us > 0, is_in_leader_zone };
         self.candidates.insert(NodeId(status.id), candidate);
     }
 
@@ -156,7 +165,7 @@ impl Ranking {
         let fastest = others.iter().filter_map(|(_, latency)| *latency).min();
         let mut successors = Vec::new();
         for &(node, latency) in &others {
-            let Candidate { mut condition, is_on_probation, is_in_leader_zone } = self.candidate(node);
+            let Candidate { mut condition, is_on_probation, is_in_leader_zone, .. } = self.candidate(node);
             let mut sound = others.iter().filter(|(other, _)| self.candidate(*other).condition <= Condition::Unknown);
             if condition.has_slow_disk() && sound.all(|(_, other)| is_faster(latency, *other) == Some(true)) {
                 condition = Condition::Fit;
@@ -203,6 +212,10 @@ impl Ranking {
             return Verdict::Worse;
         }
         match present.condition {
+            // A removal may wait for long, and the move of the replica transfers the leadership anyway.
+            Condition::Unable if present.only_leaves && self.is_far_slower(node, leader, replicas) => {
+                return Verdict::Worse;
+            }
             Condition::Unable => return Verdict::Needed,
             Condition::SlowDisk | Condition::Slow if is_faster != Some(false) => return Verdict::Needed,
             _ => {}

@@ -98,6 +98,21 @@ fn first_is_far([low, _]: [usize; 2], _: u64) -> Option<u64> {
 }
 
 #[tokio::test]
+async fn leaving_leader_keeps_a_shard_that_only_a_far_slower_node_could_lead() {
+    let verdict_of_first = |round_trip: fn([usize; 2], u64) -> Option<u64>| {
+        let mut model = Model::new(3);
+        model.mute = Some(2);
+        let mut ranking = model.run(9, round_trip).nodes[1].ranking();
+        let status = |id| quorate_proto::v1::NodeStatus { id, reachable: true, ..Default::default() };
+        ranking.update(&status(0), false, false);
+        ranking.update(&status(1), true, false);
+        let successors = ranking.successors(GroupId(1), NodeId(1), &[0, 1, 2].map(NodeId));
+        successors.iter().find(|successor| successor.node == NodeId(0)).unwrap().verdict
+    };
+    assert_eq!([verdict_of_first(first_is_far), verdict_of_first(|_, _| Some(2))], [Worse, Needed]);
+}
+
+#[tokio::test]
 async fn only_the_sick_node_is_unfit() {
     assert_eq!(Model::new(3).run(6, first_is_lossy).codes(), ["network_unstable", "", ""]);
     assert_eq!(Model::new(5).run(6, first_is_lossy).codes(), ["network_unstable", "", "", "", ""]);

@@ -40,7 +40,7 @@ pub(super) struct Successor {
     /// The number of entries that the voter is not known to have.
     pub(super) missing_entries: u64,
     pub(super) node: NodeId,
-    verdict: Verdict,
+    pub(super) verdict: Verdict,
 }
 
 impl<M> Group<M>

@@ -9,6 +9,7 @@ use quorate_core::NodeId;
 
 use super::Group;
 use crate::caps;
+use crate::fitness::Verdict;
 use crate::raft::snapshots::SnapshotHandle;
 use crate::raft::types::TypeConfig;
 
@@ -94,12 +95,17 @@ where
             return Ok(committed);
         }
         // A leader that is being removed transfers leadership to a remaining voter, if one has caught up.
+        let mut voters = voters.clone();
         if !voters.contains(&self.me)
-            && let mut successors = self.successors().into_iter().map(|successor| successor.node)
-            && let Some(target) = successors.find(|node| voters.contains(node) && self.is_caught_up(*node))
+            && let mut successors = self.successors().into_iter()
+            && let Some(best) = successors.find(|one| voters.contains(&one.node) && self.is_caught_up(one.node))
         {
-            self.transfer_leadership_to(target).await;
-            return Ok(false);
+            if best.verdict > Verdict::Worse || voters.iter().all(votes) {
+                self.transfer_leadership_to(best.node).await;
+                return Ok(false);
+            }
+            // The remaining voters would lead badly, so this node stays until the new ones can take over.
+            voters.insert(self.me);
         }
         for node in all.difference(&known) {
             with_change_timeout(self.raft.add_learner(*node, EmptyNode::new(), false))

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use quorate_core::{GroupId, NodeId};
 use quorate_proto::v1::{self, peer_request::Kind};
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use super::change::unknown_outcome;
@@ -43,6 +44,7 @@ pub(super) async fn drain<'a>(
     if request.force {
         return send(cluster, node, true).await;
     }
+    let arrived = Instant::now();
     let (_turn, evidence) = turn::take(cluster, timeout).await?;
     if !evidence.status.nodes.iter().any(|one| one.id == node.0 && one.reachable) {
         return Err(out_of_reach(node));
@@ -54,6 +56,10 @@ pub(super) async fn drain<'a>(
         // Such a node cannot judge, and needs no announcement, because no other drain counts on it.
         Ok(()) => !is_own && reaches_nobody(&evidence.status, node),
     };
+    // A leader that has only just lost its links cannot tell that from the death of all others.
+    if is_own && state.nodes.len() > 1 && reaches_nobody(&evidence.status, node) {
+        sleep_until(arrived + caps::EVIDENCE_ELECTION_TIME.min(timeout / 2)).await;
+    }
     send(cluster, node, is_final).await
 }
 
