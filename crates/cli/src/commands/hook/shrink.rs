@@ -43,6 +43,8 @@ const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(45);
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a rollback waits. A kubelet updates the list that `leave` reads within 90 s, and Helm waits for 5 minutes.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long an upgrade waits for removed nodes to return. Kubernetes delays a restart, and Helm waits, for up to 5 minutes.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(285);
 /// How long a node that cannot be removed outlives the kept nodes. A restart of those takes less.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(300);
 /// A shard that has this many replicas keeps them.
@@ -60,6 +62,9 @@ pub struct ShrinkArgs {
     /// Leave unfinished removals to `hook leave` instead of failing
     #[arg(long)]
     rollback: bool,
+    /// Kept node that was removed, and joins again at its next start; may be repeated
+    #[arg(long, value_name = "HOST:PORT")]
+    returning: Vec<String>,
 }
 
 /// Arguments of `hook leave`.
@@ -109,8 +114,15 @@ pub(super) async fn shrink(global: &Global, args: ShrinkArgs) -> Outcome {
             note("quorate: the rollback goes on; each deleted pod runs its node until the cluster can spare it");
             return Ok(Code::Ok);
         }
+        let absent = args.returning.iter().find(|address| member_at(&remover.status, address).is_none());
         match state {
-            State::Done => return Ok(Code::Ok),
+            State::Done => match absent.filter(|_| started.elapsed() < RETURN_TIMEOUT) {
+                Some(address) => {
+                    remover.print(&format!("waiting until Kubernetes restarts {address}"));
+                    sleep(POLL_INTERVAL).await;
+                }
+                None => return Ok(Code::Ok),
+            },
             State::Canceled(why) if !args.rollback => return Err(Failure::new(Code::Conflict, why)),
             State::Stuck(why) if !args.rollback => return give_up(global, &remover.status, is_surplus, &why).await,
             _ => sleep(POLL_INTERVAL).await,

@@ -15,14 +15,19 @@ exits with code 3, is in no quorum.
 {{- if and $current (ne (get $annotations "checksum/pod") (last .)) (not $isRestore) (not $.Values.node.forceRestart) }}
 {{- range $ordinal := untilStep 0 (min $current.spec.replicas (sub $.Values.replicaCount 1) | int) 1 }}
 {{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $ordinal) }}
-{{- $isRemoved := false }}
-{{- range dig "status" "containerStatuses" list $pod }}
-{{- $exit := dig "state" "terminated" (dig "lastState" "terminated" dict .) . }}
-{{- $isRemoved = or $isRemoved (and (eq .name "node") (eq (int $exit.exitCode) 3) (not (hasKey (.state | default dict) "running"))) }}
-{{- end }}
-{{- if not (or $isRemoved (include "quorate.isReady" $pod)) }}
+{{- if not (or (eq (include "quorate.afterRemoval" $pod) "stopped") (include "quorate.isReady" $pod)) }}
 {{- fail (printf "pod %s-%d is not ready, so restarting another node could lose the quorum; repair it first, or set node.forceRestart=true if this upgrade is the repair" $name $ordinal) }}
 {{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Takes a node's pod. If its last exit was that of a removed node, returns `running` or `stopped`. */}}
+{{- define "quorate.afterRemoval" -}}
+{{- range dig "status" "containerStatuses" list . }}
+{{- $exit := dig "state" "terminated" (dig "lastState" "terminated" dict .) . }}
+{{- if and (eq .name "node") (eq (int $exit.exitCode) 3) }}
+{{- hasKey (.state | default dict) "running" | ternary "running" "stopped" }}
 {{- end }}
 {{- end }}
 {{- end }}

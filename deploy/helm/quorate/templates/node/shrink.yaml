@@ -4,7 +4,8 @@ target revision, so each revision lists the nodes that it keeps.
 
 1. The ConfigMap changes first. A removed node reads `expected` whenever its container starts. It stays out while it is not
    listed, and otherwise joins again with an empty data directory.
-2. A Job removes the other members. If that is unsafe, it fails an upgrade.
+2. A Job removes the other members. If that is unsafe, it fails an upgrade. It also waits for a removed node that is listed
+   again, because `--wait` fails on a container that Kubernetes has yet to restart.
 3. A failed rollback hook would leave the release pending, so a rollback goes on. Only a rollback sets `keep`, and the
    preStop hook of a pod that is not listed there waits until its node is removed. A listed one waits while another node is down.
 4. Once an upgrade is past its removals, a second ConfigMap records the size, for an install on the same claims.
@@ -45,6 +46,11 @@ data:
 {{- /* This revision runs only idle nodes, so a rollback to it would stop the cluster. */}}
 {{- $rollback = list "cluster" "check-members" "--keep=127.0.0.1:7600" }}
 {{- else }}
+{{- range $ordinal := until (int .Values.replicaCount) }}
+{{- if lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" (include "quorate.fullname" $) $ordinal) | include "quorate.afterRemoval" }}
+{{- $shrink = append $shrink (print "--returning=" (include "quorate.addresses" (list $ $ordinal (add1 $ordinal)))) }}
+{{- end }}
+{{- end }}
 ---
 {{ include "quorate.hookJob" (merge (dict "component" "shrink" "events" "pre-upgrade" "command" $shrink) $job) }}
 {{- end }}
