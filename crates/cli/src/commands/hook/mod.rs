@@ -2,12 +2,15 @@
 //!
 //! A hook also runs before the first install and while the cluster is down, and must not block the command that repairs it.
 
+mod leave;
+mod remover;
 mod restart;
 mod shrink;
 
 use clap::Subcommand;
 
-use self::shrink::{LeaveArgs, ShrinkArgs};
+use self::leave::LeaveArgs;
+use self::shrink::ShrinkArgs;
 use super::cert::{self, CertCommand};
 use super::policy::{self, ApplyArgs};
 use super::runtime::block_on;
@@ -38,6 +41,6 @@ pub(super) fn run(global: &Global, command: HookCommand) -> Outcome {
         }),
         HookCommand::CheckPolicies(args) => block_on(policy::check_apply(global, args)),
         HookCommand::Shrink(args) => block_on(shrink::shrink(global, args)),
-        HookCommand::Leave(args) => block_on(shrink::leave(global, args)),
+        HookCommand::Leave(args) => block_on(leave::leave(global, args)),
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep};
 
-use super::shrink::{KEPT_REPLICAS, POLL_INTERVAL, member_at, status_from};
+use super::remover::{KEPT_REPLICAS, POLL_INTERVAL, member_at, status_from};
 use crate::diagnose::groups_needing;
 use crate::global::Global;
 use crate::output::note;
