@@ -76,6 +76,14 @@ impl Callers {
         Ok(Some(caller))
     }
 
+    /// Returns the `refusal` of a check that was in flight. A stream's end does not tell a bad token from missing rights.
+    pub(super) async fn explain(&self, token: Option<&str>, mut refusal: Problem) -> Problem {
+        if self.cluster.verify(token).await.is_err_and(|problem| problem.code == Code::Unauthenticated) {
+            refusal.code = Code::Unauthenticated;
+        }
+        refusal
+    }
+
     /// Drops the denials of a key that any caller's client has cached.
     pub(super) fn forget_denials(&self, policy: &str, key: &str) {
         for caller in self.cache.read().unwrap_or_else(PoisonError::into_inner).values() {

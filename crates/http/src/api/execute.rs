@@ -322,6 +322,9 @@ impl Executor {
                 let response = responder.failed(&check.policies().collect::<Vec<_>>(), &error);
                 Ok(response::extend(response, &Problem::from(error).cause()))
             }
+            Err(error) if error.kind() == ErrorKind::Forbidden && error.may_have_charged() => {
+                Err(Box::pin(self.callers.explain(headers.token.as_deref(), error.into())).await)
+            }
             Err(error) => Err(error.into()),
         }
     }

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use quorate_client::identity::Peer;
+use quorate_client::layer::Responder;
 use quorate_tls::issue::{Authority, CA_VALIDITY};
 use quorate_tls::{Role, Tls};
 use tokio::time::sleep;
 
+use super::super::callers::Callers;
 use super::super::{RemoteCallers, SetupError, caps};
 use super::*;
 
@@ -31,6 +33,18 @@ async fn revocation_ends_a_client_that_the_nodes_still_serve() {
     fake.revoked.lock().unwrap().insert("good".to_owned());
     sleep(2 * caps::VERIFY_INTERVAL).await;
     assert_eq!(check_as(&api, "good", "open").await.outcome(), (401, "unauthenticated"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn check_in_flight_at_a_revocation_gets_401_and_may_have_been_charged() {
+    let (fake, _) = start();
+    fake.revoked.lock().unwrap().insert("good-before".to_owned());
+    let callers = Callers::new(fake, Responder::new([]));
+    for (token, code) in [("good-before", "unauthenticated"), ("good", "forbidden")] {
+        let refusal = Problem::new(Code::Forbidden, "access refused").after_earlier_attempt();
+        let cause = callers.explain(Some(token), refusal).await.cause();
+        assert_eq!(json!(cause), json!({ "code": code, "may_have_charged": true }));
+    }
 }
 
 #[tokio::test(start_paused = true)]
