@@ -15,6 +15,11 @@ pub struct Endpoints(pub(crate) Vec<String>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Nodes(pub(crate) Vec<String>);
 
+/// Returns whether `node` is one of `addresses`, however either is spelled.
+pub(crate) fn is_listed(addresses: &[String], node: &str) -> bool {
+    addresses.iter().any(|listed| address::is_same(listed, node))
+}
+
 impl FromStr for Endpoints {
     type Err = Error;
 

@@ -74,4 +74,9 @@ impl Global {
         let default = || DEFAULT_ENDPOINTS.parse().expect("the default endpoints are valid");
         self.endpoints.clone().unwrap_or_else(default).addresses()
     }
+
+    /// Returns these options with `nodes` as the endpoints.
+    pub(crate) fn with_nodes(&self, nodes: Vec<String>) -> Global {
+        Global { endpoints: Some(Endpoints(nodes)), ..self.clone() }
+    }
 }

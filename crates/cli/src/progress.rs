@@ -3,8 +3,6 @@
 //! A status can come from a lagging node. An operation that a status does not show yet may therefore already be
 //! running, and counts as canceled only if an earlier status showed it.
 
-use quorate_client::admin::MembershipState;
-
 use crate::diagnose::{removal_blocker, replica_count};
 use crate::views::cluster::{NodeView, StatusView};
 use crate::views::health::Problem;
@@ -38,7 +36,7 @@ impl RemovalTracker {
     /// Returns the state of the removal according to `status`.
     pub(crate) fn progress(&mut self, status: &StatusView) -> Progress {
         let Some(node) = status.nodes.iter().find(|node| node.id == self.node) else { return Progress::Done };
-        if node.standing == MembershipState::Leaving {
+        if node.is_leaving() {
             self.started = true;
         } else if self.started {
             return Progress::Canceled(format!("the removal of n{} was canceled with --undo", node.id));

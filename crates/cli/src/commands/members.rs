@@ -1,10 +1,9 @@
 //! `quorate cluster check-members`: keeps an orchestrator from deleting a majority's nodes, as in the chart's rollback hook.
 
 use clap::Args;
-use quorate_client::address::is_same;
 
 use crate::connect;
-use crate::endpoints::Nodes;
+use crate::endpoints::{Nodes, is_listed};
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::note;
@@ -29,7 +28,7 @@ pub(super) async fn check(global: &Global, args: CheckMembersArgs) -> Outcome {
 }
 
 fn ensure_kept(status: &StatusView, keep: &[String]) -> Result<(), Failure> {
-    let is_deleted = |node: &&NodeView| node.reachable && !keep.iter().any(|kept| is_same(kept, &node.address));
+    let is_deleted = |node: &&NodeView| node.reachable && !is_listed(keep, &node.address);
     let deleted = Vec::from_iter(status.nodes.iter().filter(is_deleted).map(NodeView::name));
     if deleted.len() <= 1 {
         return Ok(());

@@ -7,7 +7,7 @@ use quorate_client::{Client, address};
 
 use super::unusable::no_usable_node;
 use crate::caps;
-use crate::endpoints::Endpoints;
+use crate::endpoints::is_listed;
 use crate::exit::Failure;
 use crate::global::Global;
 use crate::views::cluster::{NodeView, StatusView};
@@ -39,18 +39,18 @@ pub(crate) fn admin_at(global: &Global, nodes: Vec<String>) -> Result<Admin, Fai
 pub(crate) fn rotate_endpoints(global: &Global) -> Global {
     let nodes = global.nodes();
     let rotated = nodes.iter().skip(1).chain(nodes.first()).cloned().collect();
-    Global { endpoints: Some(Endpoints(rotated)), ..global.clone() }
+    global.with_nodes(rotated)
 }
 
 /// Returns `global` with the other nodes in `status` as further endpoints, which outlive the configured ones.
 pub(crate) fn with_all_nodes(global: &Global, status: &StatusView) -> Global {
     let mut nodes = global.nodes();
     for node in &status.nodes {
-        if nodes.len() < caps::ENDPOINTS && !nodes.iter().any(|known| address::is_same(known, &node.address)) {
+        if nodes.len() < caps::ENDPOINTS && !is_listed(&nodes, &node.address) {
             nodes.push(node.address.clone());
         }
     }
-    Global { endpoints: Some(Endpoints(nodes)), ..global.clone() }
+    global.with_nodes(nodes)
 }
 
 /// Returns `global` with endpoints that outlive `node`: the other configured endpoints, then other reachable nodes, and
@@ -64,5 +64,5 @@ pub(crate) fn prefer_other_nodes(global: &Global, status: &StatusView, node: &No
     let is_current = |node: &NodeView| node.is_connected() && node.version == env!("CARGO_PKG_VERSION");
     nodes.sort_by_key(|named| !status.nodes.iter().any(|it| is_current(it) && address::is_same(named, &it.address)));
     nodes.extend(own);
-    Global { endpoints: Some(Endpoints(nodes)), ..global.clone() }
+    global.with_nodes(nodes)
 }

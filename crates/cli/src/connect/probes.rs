@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use super::clients::client;
 use crate::caps;
-use crate::endpoints::Endpoints;
 use crate::exit::Failure;
 use crate::global::Global;
 use crate::human::micros;
@@ -28,7 +27,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn probe(global: &Global, status: &StatusView) -> Result<Vec<ProbeView>, Failure> {
     // Use the nodes in `status`: the configured endpoints may span several clusters, and a client could pick any.
     let own = status.nodes.iter().filter(|node| node.is_connected()).map(|node| node.address.clone()).collect();
-    let client = client(&Global { endpoints: Some(Endpoints(own)), ..global.clone() }).await?;
+    let client = client(&global.with_nodes(own)).await?;
     let Some(policy) = client.policy_defs().iter().find(|policy| policy.mode != Mode::Disabled).cloned() else {
         client.close().await;
         return Ok(Vec::new());

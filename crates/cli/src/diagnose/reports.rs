@@ -1,6 +1,6 @@
 //! Constructors of the views that contain a diagnosis. They are here so that `views` need not import this module.
 
-use quorate_client::admin::{ClusterStatus, MembershipState};
+use quorate_client::admin::ClusterStatus;
 
 use super::capacity::nearly_full_shards;
 use super::groups::without_fault_tolerance;
@@ -103,8 +103,7 @@ impl NodeInfoView {
                 replica: replica.clone(),
             })
         });
-        let is_leaving = node.standing == MembershipState::Leaving;
-        let held_up = is_leaving.then(|| removal_blocker(status, node.id)).flatten();
+        let held_up = node.is_leaving().then(|| removal_blocker(status, node.id)).flatten();
         NodeInfoView {
             node: node.clone(),
             held_up: held_up.map(|problem| problem.to_string()),

@@ -9,12 +9,10 @@ use quorate_client::address::is_same;
 use quorate_core::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::remover::{
-    KEPT_REPLICAS, POLL_INTERVAL, Remover, State, ensure_enough_nodes, is_leaving, is_listed, member_at, status_from,
-};
+use super::remover::{KEPT_REPLICAS, POLL_INTERVAL, Remover, State, ensure_enough_nodes, member_at, status_from};
 use super::restart;
 use crate::connect;
-use crate::endpoints::Nodes;
+use crate::endpoints::{Nodes, is_listed};
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::note;
@@ -48,7 +46,7 @@ pub(super) async fn leave(global: &Global, args: LeaveArgs) -> Outcome {
         if initial.len() < KEPT_REPLICAS
             && !is_listed(&initial, &args.node)
             && let Ok(status) = status_from(global, &args.node).await
-            && member_at(&status, &args.node).is_some_and(is_leaving)
+            && member_at(&status, &args.node).is_some_and(|node| node.is_leaving())
         {
             return serve_while_needed(global, &args.node, &initial).await;
         }
@@ -87,7 +85,7 @@ async fn serve_while_needed(global: &Global, address: &str, keep: &[String]) -> 
                 kept_seen = Instant::now();
             }
             // A group without a leader refuses no drain, but needs the node to recover.
-            if !is_leaving(node) && status.groups().all(|group| group.leader != 0) {
+            if !node.is_leaving() && status.groups().all(|group| group.leader != 0) {
                 let admin = connect::admin(&connect::prefer_other_nodes(global, &status, node))?;
                 if admin.node_drain(NodeId(node.id), false).await.is_ok() {
                     return Ok(Code::Ok);

@@ -5,20 +5,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_client::address::is_same;
-use quorate_client::admin::{MembershipState, NodeRemoval};
+use quorate_client::admin::NodeRemoval;
 use quorate_core::NodeId;
 use tokio::time::Instant;
 
 use crate::connect;
 use crate::diagnose::removal_blocker;
-use crate::endpoints::Endpoints;
 use crate::exit::{Code, Failure};
 use crate::global::Global;
 use crate::output::note;
 use crate::progress::still_holds;
 use crate::views::cluster::{NodeView, StatusView};
 
-/// Interval between two looks at the cluster.
+/// Interval between status requests.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an obstacle must last to count. Elections, restarts and joins take less.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(45);
@@ -27,7 +26,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// A shard that has this many replicas keeps them.
 pub(super) const KEPT_REPLICAS: usize = 3;
 
-/// The state of the removals after one look at the cluster.
+/// The state of the removals after a status request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum State {
     Done,
@@ -78,9 +77,9 @@ impl Remover {
             }
         }
         let surplus = Vec::from_iter(self.status.nodes.iter().filter(|node| is_surplus(node)));
-        let leaving = surplus.iter().filter(|node| is_leaving(node)).map(|node| node.id).collect();
+        let leaving = surplus.iter().filter(|node| node.is_leaving()).map(|node| node.id).collect();
         let was_leaving = std::mem::replace(&mut self.leaving, leaving);
-        if let Some(node) = surplus.iter().find(|node| was_leaving.contains(&node.id) && !is_leaving(node)) {
+        if let Some(node) = surplus.iter().find(|node| was_leaving.contains(&node.id) && !node.is_leaving()) {
             return State::Canceled(format!("another command has canceled the removal of {}", node.name()));
         }
         match next_step(&self.status, &surplus) {
@@ -117,7 +116,7 @@ impl Remover {
     }
 }
 
-/// What to do next, according to one status.
+/// The next step of a shrink, derived from the cluster's status.
 #[derive(Debug, PartialEq, Eq)]
 enum Step<'a> {
     Done,
@@ -128,24 +127,24 @@ enum Step<'a> {
 
 fn next_step<'a>(status: &StatusView, surplus: &[&'a NodeView]) -> Step<'a> {
     // Nodes that are down go first, and together: a move to one of them would block the removal of any other node.
-    let order = |node: &&NodeView| (node.reachable || is_leaving(node), !is_leaving(node), Reverse(node.id));
+    let order = |node: &&NodeView| (node.reachable || node.is_leaving(), !node.is_leaving(), Reverse(node.id));
     let Some(node) = surplus.iter().copied().min_by_key(order) else { return Step::Done };
-    if !is_leaving(node) && node.reachable {
-        if let Some(other) = status.nodes.iter().find(|other| other.reachable && is_leaving(other)) {
+    if !node.is_leaving() && node.reachable {
+        if let Some(other) = status.nodes.iter().find(|other| other.reachable && other.is_leaving()) {
             return Step::Wait(format!("waiting for the removal of {}", other.name()));
         }
         // A removal that cannot finish would still move replicas, and leave the shards with fewer spare ones.
-        let is_staying = |other: &&NodeView| !is_leaving(other) && surplus.iter().all(|gone| gone.id != other.id);
+        let is_staying = |other: &&NodeView| !other.is_leaving() && surplus.iter().all(|gone| gone.id != other.id);
         let (up, down): (Vec<_>, Vec<_>) = status.nodes.iter().filter(is_staying).partition(|other| other.reachable);
         if let Some(missing) = down.first().filter(|_| node.replicas > 0 && up.len() < replicas_per_shard(status)) {
             return Step::Blocked(format!("{} has to take over replicas, but is unreachable", missing.name()));
         }
     }
     match removal_blocker(status, node.id) {
-        Some(problem) if is_leaving(node) || node.reachable => {
+        Some(problem) if node.is_leaving() || node.reachable => {
             Step::Blocked(format!("{}: {problem}", still_holds(node)))
         }
-        _ if is_leaving(node) => Step::Wait(still_holds(node)),
+        _ if node.is_leaving() => Step::Wait(still_holds(node)),
         _ => Step::Remove(node),
     }
 }
@@ -177,7 +176,7 @@ pub(super) fn serves_without(status: &StatusView, is_surplus: impl Fn(&NodeView)
 /// Requests the removal of all running nodes that are `chosen`. Returns whether `status` already shows them as leaving.
 pub(super) async fn open_removals(global: &Global, status: &StatusView, chosen: impl Fn(&NodeView) -> bool) -> bool {
     let staying =
-        Vec::from_iter(status.nodes.iter().filter(|node| node.reachable && !is_leaving(node) && chosen(node)));
+        Vec::from_iter(status.nodes.iter().filter(|node| node.reachable && !node.is_leaving() && chosen(node)));
     for node in &staying {
         if let Err(failure) = request_removal(global, status, node, false).await {
             note(&format!("quorate: {} is not leaving yet: {}", node.name(), failure.message));
@@ -192,7 +191,7 @@ pub(super) async fn cancel_removals(global: &Global, status: &StatusView, chosen
     let has_successor =
         |node: &NodeView| status.nodes.iter().any(|new| new.id > node.id && new.address == node.address);
     for node in &status.nodes {
-        if node.reachable && is_leaving(node) && chosen(node) && !has_successor(node) {
+        if node.reachable && node.is_leaving() && chosen(node) && !has_successor(node) {
             match request_removal(global, status, node, true).await {
                 Ok(()) => note(&format!("quorate: {} stays a member", node.name())),
                 Err(failure) => {
@@ -210,20 +209,12 @@ async fn request_removal(global: &Global, status: &StatusView, node: &NodeView, 
 }
 
 pub(super) async fn status_from(global: &Global, address: &str) -> Result<StatusView, Failure> {
-    connect::cluster(&Global { endpoints: Some(Endpoints(vec![address.to_owned()])), ..global.clone() }).await
+    connect::cluster(&global.with_nodes(vec![address.to_owned()])).await
 }
 
 /// Returns the newest member with this address. An older one has lost its data.
 pub(super) fn member_at<'a>(status: &'a StatusView, address: &str) -> Option<&'a NodeView> {
     status.nodes.iter().filter(|node| is_same(&node.address, address)).max_by_key(|node| node.id)
-}
-
-pub(super) fn is_listed(addresses: &[String], address: &str) -> bool {
-    addresses.iter().any(|listed| is_same(listed, address))
-}
-
-pub(super) fn is_leaving(node: &NodeView) -> bool {
-    node.standing == MembershipState::Leaving
 }
 
 #[cfg(test)]

@@ -19,12 +19,11 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::remover::{
-    POLL_INTERVAL, Remover, State, cancel_removals, ensure_enough_nodes, is_listed, member_at, open_removals,
-    serves_without,
+    POLL_INTERVAL, Remover, State, cancel_removals, ensure_enough_nodes, member_at, open_removals, serves_without,
 };
 use super::restart;
 use crate::connect;
-use crate::endpoints::Nodes;
+use crate::endpoints::{Nodes, is_listed};
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::note;
@@ -68,39 +67,52 @@ pub(super) async fn shrink(global: &Global, args: ShrinkArgs) -> Outcome {
         }
         Err(_) => {}
     }
+    if args.rollback {
+        before_rollback(global, keep, started).await
+    } else {
+        before_upgrade(global, &args, started).await
+    }
+}
+
+async fn before_upgrade(global: &Global, args: &ShrinkArgs, started: Instant) -> Outcome {
+    let is_surplus = |node: &NodeView| !is_listed(&args.keep.0, &node.address);
+    let mut remover = Remover::new(global);
+    loop {
+        match remover.advance(is_surplus).await {
+            State::Done => match args.returning.iter().find(|node| member_at(&remover.status, node).is_none()) {
+                Some(node) if started.elapsed() < RETURN_TIMEOUT => {
+                    remover.print(&format!("waiting until Kubernetes restarts {node}"));
+                }
+                _ => return Ok(Code::Ok),
+            },
+            State::Pending => {}
+            State::Canceled(why) => return Err(Failure::new(Code::Conflict, why)),
+            State::Stuck(why) => return give_up(global, &remover.status, is_surplus, &why).await,
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn before_rollback(global: &Global, keep: &[String], started: Instant) -> Outcome {
     let is_surplus = |node: &NodeView| !is_listed(keep, &node.address);
     let mut remover = Remover::new(global);
     loop {
         let state = remover.advance(is_surplus).await;
-        if args.rollback
-            && let Err(failure) = ensure_enough_nodes(&remover.status, keep)
+        if let Err(failure) = ensure_enough_nodes(&remover.status, keep)
             && open_removals(global, &remover.status, is_surplus).await
         {
             note(&format!("quorate: warning: the deleted pods go on running their nodes: {}", failure.message));
             return Ok(Code::Ok);
         }
-        // The pods must have the list before one of them is deleted.
-        let state = match state {
-            State::Done if args.rollback && restart::would_wait(&remover.status, keep) => State::Pending,
-            state => state,
-        };
-        if args.rollback && state != State::Done && started.elapsed() >= ROLLBACK_TIMEOUT {
+        // A pod that has to delay its restart needs the list before it is deleted.
+        if state == State::Done && !restart::would_wait(&remover.status, keep) {
+            return Ok(Code::Ok);
+        }
+        if started.elapsed() >= ROLLBACK_TIMEOUT {
             note("quorate: the rollback goes on; each deleted pod runs its node until the cluster can spare it");
             return Ok(Code::Ok);
         }
-        let absent = args.returning.iter().find(|address| member_at(&remover.status, address).is_none());
-        match state {
-            State::Done => match absent.filter(|_| started.elapsed() < RETURN_TIMEOUT) {
-                Some(address) => {
-                    remover.print(&format!("waiting until Kubernetes restarts {address}"));
-                    sleep(POLL_INTERVAL).await;
-                }
-                None => return Ok(Code::Ok),
-            },
-            State::Canceled(why) if !args.rollback => return Err(Failure::new(Code::Conflict, why)),
-            State::Stuck(why) if !args.rollback => return give_up(global, &remover.status, is_surplus, &why).await,
-            _ => sleep(POLL_INTERVAL).await,
-        }
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -5,7 +5,7 @@ mod shards;
 
 use std::collections::BTreeSet;
 
-use quorate_client::admin::{CreatedCluster, MembershipState};
+use quorate_client::admin::CreatedCluster;
 use quorate_core::text::escape;
 use serde::Serialize;
 
@@ -92,7 +92,7 @@ impl StatusView {
 
     /// Returns true if `node` is being removed.
     pub(crate) fn is_leaving(&self, node: u64) -> bool {
-        self.nodes.iter().any(|one| one.id == node && one.standing == MembershipState::Leaving)
+        self.nodes.iter().any(|one| one.id == node && one.is_leaving())
     }
 
     /// Returns the IDs of the nodes that the cluster cannot reach.

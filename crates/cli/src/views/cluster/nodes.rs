@@ -99,6 +99,11 @@ impl NodeView {
         format!("n{} ({})", self.id, self.address)
     }
 
+    /// Returns whether the node is being removed.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.standing == MembershipState::Leaving
+    }
+
     /// Returns whether the node responds to this program, but not to its cluster.
     pub(crate) fn is_partitioned(&self) -> bool {
         self.warning_details.iter().any(|warning| warning.code == "partitioned")
