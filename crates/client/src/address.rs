@@ -143,11 +143,6 @@ fn parse_all<S: AsRef<str>>(lists: impl IntoIterator<Item = S>) -> Result<Vec<St
     Ok(all)
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `parse`")]
-pub use self::parse as read;
-
 #[cfg(test)]
 mod tests {
     use super::*;

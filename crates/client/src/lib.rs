@@ -156,7 +156,6 @@ mod builder;
 pub mod calls;
 mod caps;
 mod client;
-mod compat;
 mod dispatch;
 mod engine;
 mod error;
@@ -180,8 +179,6 @@ pub use builder::ClientBuilder;
 pub use calls::permit::Permit;
 pub use calls::reservation::Reservation;
 pub use client::Client;
-#[allow(deprecated)]
-pub use compat::*;
 pub use error::{Error, ErrorKind};
 #[doc(hidden)]
 pub use local::denied_keys::DeniedKeys;

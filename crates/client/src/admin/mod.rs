@@ -52,10 +52,6 @@ pub use status::{
 pub use tokens::{CreatedToken, NewToken, TokenInfo};
 pub use upgrade::ClusterUpgrade;
 
-#[allow(deprecated)]
-#[doc(hidden)]
-pub use crate::compat::admin::{Apply, ApplySpecs};
-
 /// A client for creating and operating a cluster.
 ///
 /// Each call opens a new connection, because operator calls are rare and the nodes may have changed since the last one.
@@ -150,14 +146,3 @@ impl Admin {
         self
     }
 }
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `ClusterPin`")]
-pub use self::ClusterPin as OneCluster;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `CreatedCluster`")]
-pub use self::CreatedCluster as MadeCluster;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `MembershipState`")]
-pub use self::MembershipState as Standing;

@@ -42,11 +42,11 @@ impl std::fmt::Debug for FakeCluster {
 ///
 /// ```
 /// use quorate_client::testing::FakeCluster;
-/// use quorate_client::{Algorithm, Policy, Micros};
+/// use quorate_client::{AlgorithmDef, Micros, PolicyDef};
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), quorate_client::Error> {
-/// let login = Policy::new("login", Algorithm::FixedWindow { limit: 5, window: Micros(60_000_000) });
-/// let cluster = FakeCluster::builder().policies([login]).shards(1).build()?;
+/// let login = PolicyDef::new("login", AlgorithmDef::FixedWindow { limit: 5, window: Micros(60_000_000) });
+/// let cluster = FakeCluster::builder().policy_defs([login]).shards(1).build()?;
 /// assert!(cluster.connect().await?.check("login", "alice").await?.allowed);
 /// # Ok(()) }
 /// ```

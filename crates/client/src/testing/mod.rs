@@ -73,8 +73,3 @@ pub mod topology_view;
 pub use cluster::{FakeCluster, FakeClusterBuilder};
 #[doc(hidden)]
 pub use example::example;
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `topology_view`")]
-pub use self::topology_view as picture;

@@ -42,8 +42,3 @@ impl TopologyView {
         routes.queue(routes.shard_of(key.as_bytes())).map(|queue| queue.shard)
     }
 }
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `TopologyView`")]
-pub use self::TopologyView as Picture;

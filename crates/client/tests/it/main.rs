@@ -7,7 +7,6 @@ mod adjustments;
 mod breaker;
 mod budgets;
 mod calls;
-mod compat;
 mod corrections;
 mod credentials;
 mod credits;

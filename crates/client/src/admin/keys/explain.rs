@@ -33,18 +33,11 @@ pub struct Explanation {
 /// A key under one policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-#[allow(deprecated)]
 pub struct KeyReport {
     /// The policy, with its own numbers.
     pub def: PolicyDef,
     /// The numbers that apply to the key: the policy's, changed by its plan and then by its override.
     pub effective: AlgorithmDef,
-    #[doc(hidden)]
-    #[deprecated(note = "use `def`")]
-    pub policy: quorate_core::PolicySpec,
-    #[doc(hidden)]
-    #[deprecated(note = "use `effective`")]
-    pub algorithm: quorate_core::Algorithm,
     /// Whether the key has usage or a block.
     pub has_state: bool,
     /// The key's override, if it has one.
@@ -163,10 +156,7 @@ impl KeyReport {
         let planned =
             assignment.as_ref().map_or_else(|| def.algorithm.clone(), |assignment| def.algorithm_for(assignment));
         let effective = key_override.iter().fold(planned, |planned, value| planned.overridden(value));
-        #[allow(deprecated)]
         Ok(KeyReport {
-            policy: (&def).into(),
-            algorithm: (&effective).into(),
             def,
             effective,
             has_state: wire.has_state,

@@ -6,7 +6,6 @@ use futures::future::BoxFuture;
 use quorate_core::{PolicyDef, PolicyVersion};
 use quorate_proto::v1::policy_commit_request::Change as Commit;
 use quorate_proto::{capabilities, convert, rpc, v1};
-use tonic::metadata::MetadataValue;
 
 use super::Policies;
 use crate::admin::call::{Answer, Idempotency};
@@ -22,10 +21,8 @@ const RELEASED_NODE_REFUSAL: &str = "algorithm: it is missing";
 #[must_use = "a request does nothing until it is awaited"]
 pub struct ApplyPolicies<'a> {
     policies: Policies<'a>,
-    pub(crate) request: v1::PolicyApplyRequest,
+    request: v1::PolicyApplyRequest,
     message: Option<String>,
-    /// If false, the cluster refuses to replace a policy that has options.
-    pub(crate) knows_options: bool,
 }
 
 /// A request to remove policies. Await it. [`Policies::remove`] creates it.
@@ -47,7 +44,6 @@ pub struct RemovePolicies<'a> {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-#[allow(deprecated)]
 pub struct Applied {
     /// The version of the policy set after the change.
     pub version: PolicyVersion,
@@ -57,12 +53,6 @@ pub struct Applied {
     pub warnings: Vec<String>,
     /// The previous definitions of the changed policies. Older nodes leave this empty.
     pub previous: Vec<PolicyDef>,
-    #[doc(hidden)]
-    #[deprecated(note = "use `previous`")]
-    pub before: Vec<quorate_core::Policy>,
-    #[doc(hidden)]
-    #[deprecated(note = "use `previous`")]
-    pub specs_before: Vec<quorate_core::PolicySpec>,
 }
 
 /// The effect of a policy change on one policy.
@@ -109,7 +99,7 @@ impl<'a> Policies<'a> {
     pub fn apply(self, policies: impl IntoIterator<Item: Borrow<PolicyDef>>) -> ApplyPolicies<'a> {
         let policies = policies.into_iter().map(|policy| convert::def_to_wire(policy.borrow())).collect();
         let request = v1::PolicyApplyRequest { policies, ..Default::default() };
-        ApplyPolicies { policies: self, request, message: None, knows_options: true }
+        ApplyPolicies { policies: self, request, message: None }
     }
 
     /// Removes the named policies and the state of their keys. Either all are removed or none.
@@ -159,7 +149,7 @@ impl ApplyPolicies<'_> {
     }
 
     async fn send(self) -> Result<Applied, Error> {
-        let ApplyPolicies { policies, request, message, knows_options } = self;
+        let ApplyPolicies { policies, request, message } = self;
         let idempotency = match (request.dry_run, request.expected_version) {
             (true, _) => Idempotency::ReadOnly,
             (false, 0) => Idempotency::Idempotent,
@@ -171,11 +161,7 @@ impl ApplyPolicies<'_> {
         let used = capabilities::FEATURES
             .iter()
             .find(|feature| request.policies.iter().any(|policy| feature.is_used_by(policy)));
-        let mut call = grpc::request(encode(rpc::admin::POLICY_APPLY, &request));
-        if !knows_options {
-            // The node then refuses to strip any options.
-            call.metadata_mut().append(capabilities::HEADER, MetadataValue::from_static(capabilities::WITHOUT_OPTIONS));
-        }
+        let call = grpc::request(encode(rpc::admin::POLICY_APPLY, &request));
         let answer = policies.admin.run_rounds(idempotency, call).await.and_then(Answer::decode);
         answer.map(applied).map_err(|error| match used {
             Some(feature)
@@ -244,13 +230,10 @@ fn applied(answer: v1::PolicyApplyResponse) -> Applied {
     };
     // The change succeeded, so skip previous definitions that this client cannot decode instead of failing.
     let previous: Vec<_> = answer.before.iter().filter_map(|policy| convert::def_from_wire(policy).ok()).collect();
-    #[allow(deprecated)]
     Applied {
         version: PolicyVersion(answer.version),
         changes: answer.changes.into_iter().map(change).collect(),
         warnings: answer.warnings,
-        before: previous.iter().map(|policy| quorate_core::PolicySpec::from(policy).policy).collect(),
-        specs_before: previous.iter().map(Into::into).collect(),
         previous,
     }
 }

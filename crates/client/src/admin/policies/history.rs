@@ -54,7 +54,6 @@ pub struct PolicyRecord {
 /// The effect of a change on one policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-#[allow(deprecated)]
 pub struct PolicyEdit {
     /// The policy's name.
     pub name: String,
@@ -62,12 +61,6 @@ pub struct PolicyEdit {
     pub old: Option<PolicyDef>,
     /// The new definition, or `None` if the policy was removed.
     pub new: Option<PolicyDef>,
-    #[doc(hidden)]
-    #[deprecated(note = "use `old`")]
-    pub before: Option<quorate_core::PolicySpec>,
-    #[doc(hidden)]
-    #[deprecated(note = "use `new`")]
-    pub after: Option<quorate_core::PolicySpec>,
 }
 
 impl Policies<'_> {
@@ -137,14 +130,7 @@ fn record(wire: v1::PolicyRecord) -> PolicyRecord {
 
 fn edit(wire: v1::PolicyEdit) -> Result<PolicyEdit, Error> {
     let (old, new) = (wire.before.map(policy_from_wire).transpose()?, wire.after.map(policy_from_wire).transpose()?);
-    #[allow(deprecated)]
-    Ok(PolicyEdit {
-        name: wire.name,
-        before: old.as_ref().map(Into::into),
-        after: new.as_ref().map(Into::into),
-        old,
-        new,
-    })
+    Ok(PolicyEdit { name: wire.name, old, new })
 }
 
 fn revision(wire: v1::PolicyRevision) -> Result<PolicyRevision, Error> {

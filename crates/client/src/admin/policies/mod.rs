@@ -49,7 +49,6 @@ pub struct ListPolicies<'a> {
 /// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-#[allow(deprecated)]
 pub struct PolicyReports {
     /// The current policies.
     pub defs: PolicyDefs,
@@ -59,12 +58,6 @@ pub struct PolicyReports {
     pub false_positives: BTreeMap<String, u64>,
     /// The addresses of the nodes that did not respond. Their reports are missing from the counts.
     pub unheard: Vec<String>,
-    #[doc(hidden)]
-    #[deprecated(note = "use `defs`")]
-    pub policies: quorate_core::PolicySet,
-    #[doc(hidden)]
-    #[deprecated(note = "use `defs`")]
-    pub catalog: quorate_core::PolicyCatalog,
 }
 
 impl Admin {
@@ -101,10 +94,7 @@ impl<'a> Policies<'a> {
     pub async fn reports(self) -> Result<PolicyReports, Error> {
         let list = self.fetch(true).await?;
         let (defs, false_positives) = (set_from_wire(list.policies)?, list.false_positives.into_iter().collect());
-        #[allow(deprecated)]
-        let (policies, catalog) = (quorate_core::PolicySet::clone(defs.stored()), defs.stored().clone());
-        #[allow(deprecated)]
-        Ok(PolicyReports { defs, false_positives, unheard: list.unheard, policies, catalog })
+        Ok(PolicyReports { defs, false_positives, unheard: list.unheard })
     }
 
     /// Returns the plans that name both the caller's policies and others. A policy that the caller applies stays in them.

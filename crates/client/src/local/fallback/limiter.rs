@@ -40,6 +40,9 @@ use crate::types::decision::LOCAL_SHARD;
 use crate::types::policies::Policies;
 use crate::types::topology::Topology;
 
+/// The newest shard version in which one policy may fill the whole table.
+const LAST_VERSION_WITHOUT_SHARES: u32 = 3;
+
 /// The in-process rate limiter behind the `local` fallback.
 #[derive(Debug)]
 pub(super) struct LocalLimiter {
@@ -221,7 +224,7 @@ impl Table {
         let bounds = Bounds { keys: caps::LOCAL_KEYS, log_bytes: caps::LOCAL_LOG_BYTES, ..Bounds::default() };
         // The table serves one application, so a single policy may fill it. Later versions divide it into shares, so
         // the table gets one only when a policy or a call needs it.
-        table.apply_entry(&ShardEntry::Upgrade(ShardVersion::ESCROW));
+        table.apply_entry(&ShardEntry::Upgrade(ShardVersion::for_cluster(LAST_VERSION_WITHOUT_SHARES)));
         table.apply(origin, &ShardCommand::Bounds(bounds));
         table
     }

@@ -378,8 +378,3 @@ impl Nodes {
         counters().unwrap_or_default()
     }
 }
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `FrameOutcome`")]
-pub use self::FrameOutcome as Fate;
