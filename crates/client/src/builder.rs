@@ -309,6 +309,7 @@ impl ClientBuilder {
     ///
     /// # Errors
     /// Fails with [`ErrorKind::Invalid`] if the endpoints or the credentials are invalid.
+    #[doc(hidden)]
     pub fn limits(&self) -> Result<Limits, Error> {
         let endpoints = address::endpoints(&self.endpoints)?;
         self.grpc.credentials.validate()?;

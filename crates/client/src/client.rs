@@ -372,7 +372,9 @@ impl Client {
         Settle::by_handle(&self.dispatcher, handle, Some(actual))
     }
 
-    /// Returns the calls of the gRPC API, on this client's connections and with its topology.
+    /// Returns the calls of the gRPC API, on this client's connections and with its topology. Not part of the stable
+    /// API.
+    #[doc(hidden)]
     pub fn limits(&self) -> Limits {
         let mut unary = self.dispatcher.unary(Some(crate::caps::LIMITS_TIMEOUT));
         unary.default_wait = Some(unary.deadline);

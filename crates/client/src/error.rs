@@ -59,7 +59,7 @@ pub enum ErrorKind {
     Closed,
     /// The node violated the protocol. Either the versions are incompatible, or this is a bug worth reporting.
     Protocol,
-    /// A call of [`Limits`](crate::limits::Limits) has no credentials, or its token is invalid, revoked or expired.
+    /// A unary call has no credentials, or its token is invalid, revoked or expired.
     Unauthenticated,
     /// The idempotency key was already used for a different request. Use a new key for each request.
     KeyReused,

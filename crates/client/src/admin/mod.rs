@@ -37,7 +37,13 @@ pub use certificates::{CertificateRevocation, RevokedCertificate};
 #[cfg(feature = "testing")]
 pub(crate) use failures::refused;
 pub use init::{CreatedCluster, NewCluster};
-pub use keys::*;
+#[cfg(feature = "testing")]
+pub(crate) use keys::read_and_sync;
+pub use keys::{
+    CreditChange, CreditLot, Credited, CreditsQuery, ErasedPolicy, Erasure, Expiry, Explanation, ForfeitReport,
+    KeyCredits, KeyOverride, KeyReport, KeyUsage, NewOverride, OverrideChange, Page, Plan, PlanChangeResult,
+    PlanWarning, RecentDenial, Reported, TimeAdvance, TopKey, TopKeys, TopQuery, Unblocked, UsageQuery,
+};
 pub use memory::{BudgetStatus, MemoryBudget, MemoryOwner, MemoryPressure, MemoryUse, PolicyMemory, PressureState};
 pub use monitoring::{Activity, NodeActivity, NodeDiagnostics, NodeReport, NodeSetting, PolicyActivity, PolicyLabel};
 pub use nodes::{NodeRemoval, StartedRemoval};

@@ -302,16 +302,9 @@ impl Reservation {
         self.settle_with(Amounts::named(actual.iter().copied()))
     }
 
-    /// Like [`settle`](Self::settle), with a separate amount for each limit, in the order in which they were passed to
-    /// [`reserve_all`](crate::Client::reserve_all). Those of all fixed limits may be left out.
-    ///
-    /// A list may also follow the decision's [`limits`](Decision::limits), which lack those that do not apply to the key.
-    /// It fails as invalid if it fits neither or is ambiguous, so prefer [`settle_named`](Self::settle_named).
-    pub fn settle_each(self, actual: &[u64]) -> Settle {
-        self.settle_with(Amounts::list(actual))
-    }
-
-    /// Like [`settle`](Self::settle), with amounts in any form.
+    /// Like [`settle`](Self::settle), with amounts in any form. Not part of the stable API: it exists for the Python
+    /// package.
+    #[doc(hidden)]
     pub fn settle_with(self, actual: Amounts) -> Settle {
         Settle::new(self, Some(actual))
     }
@@ -350,7 +343,7 @@ impl Reservation {
     /// Returns the cost at which to settle each limit that is [held](Self::held), given the caller's amounts.
     pub(super) fn actual_costs(&self, actual: &Amounts) -> Result<Vec<Cost>, Error> {
         let costs = actual.per_decided_limit(&self.listed).map_err(|problem| {
-            Error::invalid(format!("{problem}; the reserved costs stay charged (see settle_named and settle_each)"))
+            Error::invalid(format!("{problem}; the reserved costs stay charged (see settle_named)"))
         })?;
         debug_assert_eq!(costs.len(), self.options.len(), "the caller has listed each limit of the decision");
         Ok(costs

@@ -23,7 +23,7 @@ use crate::types::check_spec::{CheckSpec, limit};
 use crate::types::decision::DecidedBy;
 use crate::types::results::Settled;
 
-/// A call that finishes a reservation. Created by [`Reservation::settle`], [`Reservation::settle_each`] and
+/// A call that finishes a reservation. Created by [`Reservation::settle`], [`Reservation::settle_named`] and
 /// [`Reservation::refund`], or by [`Client::settle`](crate::Client::settle); nothing is sent until it is awaited. Once it
 /// has started, dropping the future does not stop it.
 ///

@@ -1,4 +1,4 @@
-//! Calls for gateways and proxies, which act under the tokens of their own callers.
+//! Calls for gateways and proxies, which act under the tokens of their own callers. Not part of the stable API.
 //!
 //! [`Limits`] wraps the `quorate.v1.Limits` gRPC service, and says when to prefer it to a [`Client`].
 
@@ -13,8 +13,6 @@ use quorate_proto::v1;
 use quorate_proto::v1::batched_call::Method;
 
 pub use self::principal::{Action, Principal};
-#[cfg(doc)]
-use crate::ErrorKind;
 use crate::calls::block::block_length;
 use crate::dispatch::request::{Call, Request, to_wire};
 use crate::dispatch::unary::{Caller, Unary};
@@ -22,18 +20,17 @@ use crate::error::Error;
 use crate::transport::token::Token;
 use crate::transport::unary::Idempotency;
 use crate::types::check_spec::{CheckSpec, Limit, limit};
-use crate::types::request::{CallerKind, Earlier, Origin};
-use crate::types::results::{Adjusted, Settled};
-pub use crate::types::results::{Checked, Handle, Renewed, Reserved};
-use crate::{Client, RequestId, caps};
-
-#[doc(hidden)]
 pub use crate::types::request::ForwardedAttempt;
+use crate::types::request::{CallerKind, Earlier, Origin};
+use crate::types::results::{Adjusted, Handle, Settled};
+pub use crate::types::results::{Checked, Renewed, Reserved};
+#[cfg(doc)]
+use crate::{Client, ErrorKind};
+use crate::{RequestId, caps};
 
 mod principal;
 
-/// The kind of call whose attempt is given up. Not part of the stable API.
-#[doc(hidden)]
+/// The kind of call whose attempt is given up.
 #[derive(Clone, Copy, Debug)]
 pub enum GivenUp {
     Check { refundable: bool },
@@ -55,11 +52,11 @@ pub enum GivenUp {
 ///
 /// ```no_run
 /// # async fn f() -> Result<(), quorate_client::Error> {
-/// use quorate_client::{Client, limit};
+/// use quorate_client::{Amounts, Client, limit};
 /// let limits = Client::builder().endpoints(["127.0.0.1:7600"]).limits()?;
 /// let reserved = limits.clone().request_id("job-17").reserve(limit("tokens", "acme").cost(4_000), None).await?;
 /// if let Some(handle) = reserved.handle {
-///     limits.settle(&handle.text, &[2_500]).await?;
+///     limits.settle(&handle.text, Amounts::same(2_500)).await?;
 /// }
 /// # Ok(()) }
 /// ```
@@ -110,8 +107,8 @@ impl Limits {
         self
     }
 
-    /// Sets the request ID or idempotency key, [`request_ttl`](Self::request_ttl), [`retry`](Self::retry) and
-    /// [`keep_denials`](Self::keep_denials) from `id`.
+    /// Sets the request ID or idempotency key, [`request_ttl`](Self::request_ttl), [`retry`](RequestId::retry)
+    /// and [`keep_denials`](Self::keep_denials) from `id`.
     #[must_use]
     pub fn with_id(mut self, id: &RequestId) -> Self {
         let RequestId { ttl, earlier, keeps_denial, attempt, .. } = *id;
@@ -127,31 +124,12 @@ impl Limits {
         self
     }
 
-    /// Sets whether an earlier call with the request ID may still arrive, as it may after [`Error::may_have_charged`]. A
-    /// denial is then stored, so that the late call is not charged. The attempts of one call set this by themselves.
-    ///
-    /// An error then has [`Error::may_have_charged`], unless the cluster has found no grant under the ID.
-    #[must_use]
-    pub fn retry(mut self, is_retry: bool) -> Self {
-        self.id = self.id.retry(is_retry);
-        self
-    }
-
-    /// Sets whether the denial of a request ID is stored even without [`retry`](Self::retry), so that a copy from a proxy
+    /// Sets whether the denial of a request ID is stored even without [`retry`](RequestId::retry), so that a copy from a proxy
     /// that resends is never charged later. By default that holds only for generated IDs, and only until stored denials
     /// fill their quota. Without such a proxy, `false` saves their memory.
     #[must_use]
     pub fn keep_denials(mut self, keeps_denials: bool) -> Self {
         self.id.keeps_denial = Some(keeps_denials);
-        self
-    }
-
-    /// Sends checks with a request ID in the frames of `client`, which must have the same principal. Not part of the
-    /// stable API.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn through(mut self, client: &Client) -> Self {
-        self.unary.dispatcher = Some(Arc::clone(&client.dispatcher));
         self
     }
 
@@ -222,9 +200,7 @@ impl Limits {
         Ok(Reserved { decision, handle: refund })
     }
 
-    /// Gives up the [forwarded](RequestId::on_behalf) attempt of a check. Returns the number of limits that changed. Not part
-    /// of the stable API.
-    #[doc(hidden)]
+    /// Gives up the [forwarded](RequestId::on_behalf) attempt of a check. Returns the number of limits that changed.
     pub async fn give_up(&self, id: &RequestId, mut spec: CheckSpec<'_>, call: GivenUp) -> Result<usize, Error> {
         let check = to_wire(&mut spec)?;
         let call = match call {
@@ -257,29 +233,9 @@ impl Limits {
         self.unary.complete(async move { unary.correct(method).await }).await
     }
 
-    /// Corrects a reservation to the units that were used: one amount for each of its limits, as for
-    /// [`Reservation::settle_each`](crate::Reservation::settle_each). Returns the number of limits that changed.
-    ///
-    /// The amounts of all [fixed](Limit::fixed) limits may be left out. A single amount applies to all others. If it is not
-    /// 0 and their reserved costs differ, the call fails as invalid, and the handle stays usable.
-    pub async fn settle(&self, handle: &str, actual: &[u64]) -> Result<usize, Error> {
-        Ok(self.settle_and_report(handle, actual).await?.changed)
-    }
-
-    /// Like [`settle`](Self::settle), and also returns what remains now.
-    pub async fn settle_and_report(&self, handle: &str, actual: &[u64]) -> Result<Settled, Error> {
-        self.settle_with(handle, &Amounts::list(actual)).await
-    }
-
-    /// Like [`settle_and_report`](Self::settle_and_report), with an amount for each policy whose limit is not fixed.
-    /// Nodes of releases up to 0.4.0 refuse it as invalid.
-    pub async fn settle_named(&self, handle: &str, actual: &[(&str, u64)]) -> Result<Settled, Error> {
-        self.settle_with(handle, &Amounts::named(actual.iter().copied())).await
-    }
-
-    /// Like [`settle_and_report`](Self::settle_and_report), with amounts in any form.
-    pub async fn settle_with(&self, handle: &str, actual: &Amounts) -> Result<Settled, Error> {
-        let (unary, handle, actual) = (self.unary.clone(), handle.to_owned(), actual.clone());
+    /// Corrects a reservation to the units that were used, as [`Client::settle`] does.
+    pub async fn settle(&self, handle: &str, actual: Amounts) -> Result<Settled, Error> {
+        let (unary, handle) = (self.unary.clone(), handle.to_owned());
         self.unary.complete(async move { unary.settle(&handle, &actual).await }).await
     }
 
@@ -351,10 +307,6 @@ impl Limits {
         }
     }
 }
-
-// As released. A panic leaves the client usable, because it ignores the poisoning of its locks.
-impl std::panic::UnwindSafe for Limits {}
-impl std::panic::RefUnwindSafe for Limits {}
 
 impl fmt::Debug for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::testing::FakeCluster;
-use quorate_client::{Client, DecidedBy, ErrorKind, Floor, Limit, limit};
+use quorate_client::{Amounts, Client, DecidedBy, ErrorKind, Floor, Limit, limit};
 use tokio::time::{Instant, sleep, timeout};
 
 const POLICIES: &str = r#"policy = [
@@ -74,8 +74,8 @@ async fn fixed_part_refills_while_its_reservation_is_open() {
     assert!(open.iter().all(|reservation| reservation.decision().allowed));
     let settled = open.remove(0).settle(10).outcome().await.unwrap();
     assert_eq!((settled.changed, settled.used, settled.remaining), (1, Some(960), Some(40)));
-    assert_eq!(open.remove(0).settle_each(&[10]).await.unwrap(), 1);
-    assert_eq!(open.remove(0).settle_each(&[7, 10]).await.unwrap(), 1);
+    assert_eq!(open.remove(0).settle_with(Amounts::list(&[10])).await.unwrap(), 1);
+    assert_eq!(open.remove(0).settle_with(Amounts::list(&[7, 10])).await.unwrap(), 1);
     assert_eq!(
         (cluster.corrected("requests", "calls"), client.peek("daily", "tokens").await.unwrap().remaining),
         (0, 120)

@@ -3,7 +3,7 @@
 use std::future::IntoFuture as _;
 use std::time::Duration;
 
-use quorate_client::{CheckSpec, Client, ErrorKind, limit};
+use quorate_client::{Amounts, CheckSpec, Client, ErrorKind, limit};
 use tokio::time::sleep;
 
 use crate::fake::{self, Fake, policies};
@@ -127,9 +127,9 @@ async fn a_reservation_is_settled_once() {
     assert_eq!(denied.settle(9).await.unwrap_err().kind(), ErrorKind::Invalid);
 
     let both = client.reserve_all([limit("bucket", "{a}"), limit("ten", "{a}")]).cost(5).await.unwrap();
-    assert_eq!(both.settle_each(&[1]).await.unwrap_err().kind(), ErrorKind::Invalid);
+    assert_eq!(both.settle_with(Amounts::list(&[1])).await.unwrap_err().kind(), ErrorKind::Invalid);
     let both = client.reserve_all([limit("bucket", "{a}"), limit("ten", "{a}")]).cost(5).await.unwrap();
-    assert_eq!(both.settle_each(&[1, 2]).await.unwrap(), 2);
+    assert_eq!(both.settle_with(Amounts::list(&[1, 2])).await.unwrap(), 2);
     assert_eq!(fake.used("ten", "{a}"), 5 + 2);
 
     let different = client.reserve_all([limit("ten", "{b}/1").cost(8), limit("ten", "{b}/2")]).await.unwrap();

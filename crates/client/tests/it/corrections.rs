@@ -10,7 +10,7 @@ use http::{Request, Response};
 use quorate_client::identity::{Everyone, Parts};
 use quorate_client::layer::{Decided, RateLimitLayer};
 use quorate_client::testing::FakeCluster;
-use quorate_client::{Client, Fallback, limit};
+use quorate_client::{Amounts, Client, Fallback, limit};
 use tokio::time::sleep;
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
@@ -46,7 +46,7 @@ async fn dropped_reservation_refills_unless_it_can_still_be_settled() {
     let (cluster, client) = start().await;
     let reserve = |key| client.reserve_all([limit("tokens", key), limit("quota", key)]).cost(900).ttl(600 * SECOND);
     drop(reserve("dropped").await.unwrap());
-    reserve("invalid").await.unwrap().settle_each(&[1, 2, 3]).await.unwrap_err();
+    reserve("invalid").await.unwrap().settle_with(Amounts::list(&[1, 2, 3])).await.unwrap_err();
     drop(reserve("handle").with_handle().await.unwrap());
     drop(reserve("id").request_id("job").await.unwrap());
     sleep(20 * SECOND).await;
@@ -67,7 +67,7 @@ async fn started_corrections_complete_when_they_are_dropped() {
         reserve("b").with_handle().await.unwrap().settle(10).into_future(),
         client.refund(check("c").await.unwrap()).into_future(),
         client.refund(check("d").request_id("r").await.unwrap()).into_future(),
-        limits.settle(&handle.text, &[10]).boxed(),
+        async { Ok(limits.settle(&handle.text, Amounts::same(10)).await?.changed) }.boxed(),
     ] {
         assert!(correction.now_or_never().is_none());
     }

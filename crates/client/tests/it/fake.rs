@@ -85,7 +85,7 @@ impl Fake {
 
     /// Replaces all policies with those of a policy file.
     pub(crate) fn apply_toml(&self, policies: &str) {
-        self.apply_defs(quorate_client::policy_file::parse_file(policies, "policies").unwrap().defs);
+        self.apply_defs(quorate_core::policy::file::parse_file(policies, "policies").unwrap().defs);
     }
 
     pub(crate) async fn connect(&self) -> Client {

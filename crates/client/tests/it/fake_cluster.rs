@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_client::admin::UsageQuery;
 use quorate_client::testing::FakeCluster;
-use quorate_client::{Charge, Client, EndCause, ErrorKind, RequestId, limit};
+use quorate_client::{Amounts, Charge, Client, EndCause, ErrorKind, RequestId, limit};
 use quorate_core::{Amounts, Portion};
 
 const POLICIES: &str = r#"
@@ -185,7 +185,7 @@ async fn reservation_on_two_shards_is_all_or_nothing_and_settles_each_part_once(
     assert_eq!((reserve().await.unwrap().allowed(), remaining()), (false, [70, 40, 80]));
 
     cluster.break_next_connection();
-    assert_eq!((granted.settle_each(&[25, 65, 15]).await.unwrap(), remaining()), (3, [75, 35, 85]));
+    assert_eq!((granted.settle_with(Amounts::list(&[25, 65, 15])).await.unwrap(), remaining()), (3, [75, 35, 85]));
 }
 
 const BILLING: &str = r#"policy = [

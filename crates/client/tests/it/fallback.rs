@@ -3,7 +3,7 @@
 use std::future::IntoFuture as _;
 use std::time::Duration;
 
-use quorate_client::{Client, DecidedBy, Decision, Error, ErrorKind, Fallback, OnUnavailable, limit};
+use quorate_client::{Amounts, Client, DecidedBy, Decision, Error, ErrorKind, Fallback, OnUnavailable, limit};
 use quorate_core::{AlgorithmDef, Micros, Mode, PolicyDef, Rate, ShardId};
 use quorate_proto::v1::ErrorCode;
 use tokio::time::{Instant, sleep};
@@ -256,7 +256,7 @@ async fn local_grants_are_refunded_and_settled_locally() {
     // Local corrections work both during the outage and after it.
     assert_eq!(client.refund(decision).await.unwrap(), 1);
     assert_eq!(remaining().await, 4);
-    assert_eq!(open.settle_each(&[1, 2]).await.unwrap(), 0, "a fail-open reservation charged nothing");
+    assert_eq!(open.settle_with(Amounts::list(&[1, 2])).await.unwrap(), 0, "a fail-open reservation charged nothing");
     fake.set_all_down(false);
     sleep(Duration::from_secs(2)).await;
     assert_eq!(reservation.settle(1).await.unwrap(), 1);

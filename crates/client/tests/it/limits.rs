@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use prost::Message as _;
 use quorate_client::limits::Limits;
-use quorate_client::{CheckSpec, Client, ErrorKind, limit};
+use quorate_client::{CheckSpec, Client, ErrorKind, RequestId, limit};
 use quorate_proto::{trailers, v1};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -170,7 +170,7 @@ async fn error_of_a_retry_never_denies_an_earlier_attempt() {
     for (script, seconds, expected) in [(busy, 0, true), (forbidden, 60, true), (reused, 60, false)] {
         let limits = limits(&nodes(script).await.0).deadline(Duration::from_secs(seconds)).request_id("r");
         assert!(!limits.clone().keep_denials(true).adjust("api", "alice", 1).await.unwrap_err().may_have_charged());
-        let retry = limits.retry(true);
+        let retry = limits.with_id(&RequestId::new("r").retry(true));
         for error in [
             retry.check(limit("api", "alice")).await.unwrap_err(),
             retry.reserve(limit("api", "alice"), None).await.unwrap_err(),

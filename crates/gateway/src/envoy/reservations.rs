@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::limits::Limits;
-use quorate_client::{CheckSpec, Client, Decision, Error};
+use quorate_client::{Amounts, CheckSpec, Client, Decision, Error};
 use quorate_core::caps::{LIMITS_PER_CHECK, UNITS};
 
 use super::caps;
@@ -74,7 +74,7 @@ impl Settlement {
 impl Reserved {
     /// Corrects the estimate to `actual`. It is safe to repeat.
     pub(super) async fn settle(&self, limits: &Limits, actual: u64) -> Result<(), Error> {
-        correcting(limits).settle(&self.handle, &vec![actual; self.limits]).await.map(drop)
+        correcting(limits).settle(&self.handle, Amounts::list(&vec![actual; self.limits])).await.map(drop)
     }
 
     pub(super) async fn refund(&self, limits: &Limits) -> Result<usize, Error> {

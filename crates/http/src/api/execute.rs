@@ -6,8 +6,8 @@ use std::time::Duration;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, StatusCode};
 use quorate_client::layer::Responder;
-use quorate_client::limits::{Action, GivenUp, Handle, Limits};
-use quorate_client::{CheckSpec, Decision, Error, ErrorKind, ResetOutcome};
+use quorate_client::limits::{Action, GivenUp, Limits};
+use quorate_client::{CheckSpec, Decision, Error, ErrorKind, Handle, ResetOutcome};
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::{OnceCell, Semaphore};
@@ -203,7 +203,7 @@ impl Executor {
             }
             Call::Settle { handle, actual } => {
                 let limits = limits().await?;
-                Ok(stored(&SettledView::new(limits.settle_with(&handle, &actual).await?), &limits))
+                Ok(stored(&SettledView::new(limits.settle(&handle, actual).await?), &limits))
             }
             Call::Block { policy, key, duration } => {
                 // The caller's own client also ends its lease, and forgets denials whose waits are now too short.

@@ -5,8 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderValue, StatusCode};
-use quorate_client::limits::Handle;
-use quorate_client::{Decision, DenialReason, LimitDecision, Settled};
+use quorate_client::{Decision, DenialReason, Handle, LimitDecision, Settled};
 use serde::Serialize;
 use serde_json::{Map, Value};
 

@@ -186,7 +186,7 @@ impl Nodes {
     }
 
     /// Appends one outcome to the script.
-    pub fn script_another(&self, outcome: FrameOutcome) {
+    pub(crate) fn script_another(&self, outcome: FrameOutcome) {
         self.lock().script.push_back(outcome);
     }
 
