@@ -117,11 +117,6 @@ pub fn bytes(bytes: u64) -> String {
     }
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `duration`")]
-pub use self::duration as span;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,7 +7,6 @@
 //! functions. The tool uses only a cluster's public API and contains no rate-limiting logic: `backtest` runs
 //! `quorate_core`.
 
-pub mod args;
 mod argument_error;
 mod assignments;
 pub mod backtest;
@@ -16,7 +15,6 @@ mod books;
 mod bundle;
 mod caps;
 pub mod commands;
-mod compat;
 mod connect;
 mod consent;
 mod credentials;

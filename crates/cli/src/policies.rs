@@ -8,8 +8,6 @@ use quorate_core::text::{diagnostics, escape};
 use quorate_core::{AlgorithmDef, Cost, Micros, PolicyDef};
 
 use crate::caps::POLICY_FILE_BYTES;
-#[allow(deprecated)]
-pub use crate::compat::{read, read_specs};
 use crate::human::count;
 
 /// The smallest slice that a client leases: four checks of cost 1.
@@ -52,18 +50,6 @@ pub fn name(file: &Path) -> String {
 /// # Errors
 /// Fails if the file is unreadable, too large or invalid. Parse errors include their line numbers.
 pub fn read_file(file: &Path) -> Result<PolicyFile, PolicyFileError> {
-    read_with(policy_file::parse_file, file)
-}
-
-/// Returns the policies to write if `file`, which is called `name`, is applied on top of `active`.
-pub(crate) fn merged(file: &PolicyFile, active: &[PolicyDef], name: &str) -> Result<Vec<PolicyDef>, PolicyFileError> {
-    file.merged_with(active, name).map_err(PolicyFileError::Mistakes)
-}
-
-pub(crate) fn read_with<T>(
-    parse: fn(&str, &str) -> Result<T, Vec<Problem>>,
-    file: &Path,
-) -> Result<T, PolicyFileError> {
     // Escape the name so that it cannot break an error message across lines.
     let name = escape::line(&name(file)).into_owned();
     let bytes = match bytes(file) {
@@ -74,7 +60,12 @@ pub(crate) fn read_with<T>(
     let text = diagnostics::text(&bytes).map_err(|not| {
         PolicyFileError::Mistakes(vec![Problem { file: name.clone(), line: not.line, message: not.to_string() }])
     })?;
-    parse(text, &name).map_err(PolicyFileError::Mistakes)
+    policy_file::parse_file(text, &name).map_err(PolicyFileError::Mistakes)
+}
+
+/// Returns the policies to write if `file`, which is called `name`, is applied on top of `active`.
+pub(crate) fn merged(file: &PolicyFile, active: &[PolicyDef], name: &str) -> Result<Vec<PolicyDef>, PolicyFileError> {
+    file.merged_with(active, name).map_err(PolicyFileError::Mistakes)
 }
 
 fn bytes(file: &Path) -> io::Result<Vec<u8>> {

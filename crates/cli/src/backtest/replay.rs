@@ -9,9 +9,9 @@ use std::sync::Arc;
 use quorate_core::policy::file::{OverrideSpec, PlanSpec};
 use quorate_core::{
     Anchor, Answer, Assign, Assignment, Bounds, Charge, Check, CheckKind, Cost, CreditChange, Decision, EntryError,
-    Fingerprint, Floor, HashRange, Index, Limit, LimitAnswer, LimitOptions, Micros, Mode, PlanChange, PolicyChange,
-    PolicyDef, PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Position, Receipt, Refusal, RingSecret, Shard,
-    ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term, caps,
+    Fingerprint, HashRange, Index, Limit, LimitAnswer, LimitOptions, Micros, Mode, PlanChange, PolicyChange, PolicyDef,
+    PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Position, Receipt, Refusal, RingSecret, Shard, ShardCommand,
+    ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term, caps,
 };
 
 use super::error::RunError;
@@ -53,13 +53,6 @@ impl ReplayError {
         let known = if known.is_empty() { "none".into() } else { known.join(", ") };
         ReplayError::Unknown { kind, kinds, name: name.chars().take(128).collect(), known }
     }
-}
-
-/// The options of a check's limits. Each list is empty, or has one element for each limit.
-pub(super) struct Supplied {
-    pub(super) caller_limits: Vec<Option<u64>>,
-    pub(super) windows: Vec<Option<Micros>>,
-    pub(super) floors: Vec<Floor>,
 }
 
 /// Each key with every plan and anchor that it has been given.
@@ -319,17 +312,13 @@ impl Replay {
         &mut self,
         at: Stamp,
         named: Vec<NamedLimit>,
-        Supplied { caller_limits, windows, floors }: Supplied,
+        options: &[LimitOptions],
         peek: bool,
         max_delay: Option<Micros>,
     ) -> Result<CheckResult, ReplayError> {
         let limits = named.iter().map(|limit| self.limit(limit)).collect::<Result<_, _>>()?;
         let check = Check { limits, peek, max_delay };
-        let mut options = vec![LimitOptions::default(); named.len()];
-        options.iter_mut().zip(caller_limits).for_each(|(options, limit)| options.limit = limit);
-        options.iter_mut().zip(windows).for_each(|(options, window)| options.window = window);
-        options.iter_mut().zip(floors).for_each(|(options, floor)| options.floor = floor);
-        let command = self.with_names(ShardCommand::from_check(check, CheckKind::Check, &options), &named);
+        let command = self.with_names(ShardCommand::from_check(check, CheckKind::Check, options), &named);
         let (receipt, answer) = self.submit(at, &command);
         let limits = merge_duplicates(named);
         let Some(decision) = decision(answer)? else { return Ok(CheckResult::Refused(self.refused(limits))) };

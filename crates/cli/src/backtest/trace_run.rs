@@ -6,19 +6,20 @@
 use std::io::{BufReader, Write};
 use std::path::{Path, PathBuf};
 
-use quorate_core::{AlgorithmDef, Assignment, ChangeTime, Micros, Mode, PlanChange, PolicyDef, Stamp};
+use quorate_core::{AlgorithmDef, Mode, PlanChange, PolicyDef, Stamp};
 
 use super::error::{BacktestError, RunError};
 use super::jsonl;
 use super::ledger::{Entry, Ledger};
 use super::lines::{LineError, Lines};
 use super::progress::Progress;
-use super::replay::{CheckResult, RefusedLimit, Replay, ReplayError, Supplied, validate_plans};
+use super::replay::{CheckResult, RefusedLimit, Replay, ReplayError, validate_plans};
 use super::sort::{Record, Sorter};
 use super::spool::SpoolError;
 use super::summary::{Results, Tally, Verdict};
 use super::timeline::Timeline;
-use super::trace::{AssignOptions, Event, EventKind, NamedLimit};
+use super::trace::{CheckEvent, Event, EventKind, NamedLimit};
+use crate::assignments::times::WrittenAnchor;
 use crate::caps::LISTED_ITEMS;
 use crate::input::source::Source;
 use crate::policies;
@@ -60,10 +61,10 @@ pub(super) fn run(
         if text.is_empty() {
             continue;
         }
-        let (event, options) = Event::parse_with_options(text).map_err(|message| invalid(line, message + advice))?;
+        let event = Event::parse(text).map_err(|message| invalid(line, message + advice))?;
         advice = "";
         timeline.add(line + 1, event.at);
-        let answer = run.step(line, event, options).map_err(|error| match error {
+        let answer = run.step(line, event).map_err(|error| match error {
             StepError::Invalid(message) => RunError::from(invalid(line, message)),
             StepError::Spool(error) => error.into(),
         })?;
@@ -131,50 +132,18 @@ struct Run {
     policy_warnings: Vec<String>,
 }
 
-/// The options of a check.
-#[derive(Clone, Copy)]
-struct CheckOptions {
-    list: bool,
-    peek: bool,
-    max_delay: Option<Micros>,
-}
-
 impl Run {
     /// Runs the event on the zero-based `line` and returns its result as JSON. A check returns an empty string unless
     /// the results of checks are printed.
-    fn step(&mut self, line: usize, Event { at, kind }: Event, options: AssignOptions) -> Result<String, StepError> {
+    fn step(&mut self, line: usize, Event { at, kind }: Event) -> Result<String, StepError> {
         let earlier = |event: &str, target: usize| match target < line {
             true => Ok(target),
             false => Err(format!(
                 "{event} must refer to an earlier line, but line {line} refers to line {target} (counting from 0)"
             )),
         };
-        let (kind, floors) = match kind {
-            EventKind::WithFloors(kind, floors) => (*kind, floors),
-            kind => (kind, Vec::new()),
-        };
-        let (kind, windows) = match kind {
-            EventKind::WithWindows(kind, windows) => (*kind, windows),
-            kind => (kind, Vec::new()),
-        };
         match kind {
-            EventKind::WithWindows(..) | EventKind::WithFloors(..) => {
-                Err("an event has only one list of floors, and one of windows".to_owned().into())
-            }
-            EventKind::Check { limits, list, peek, max_delay } => self.check(
-                line,
-                at,
-                limits,
-                Supplied { caller_limits: Vec::new(), windows, floors },
-                CheckOptions { list, peek, max_delay },
-            ),
-            EventKind::CheckWithLimits { limits, caller_limits, list, peek, max_delay } => self.check(
-                line,
-                at,
-                limits,
-                Supplied { caller_limits, windows, floors },
-                CheckOptions { list, peek, max_delay },
-            ),
+            EventKind::Check(check) => self.check(line, at, check),
             EventKind::Refund { line: target } => {
                 let entry = self.ledger.take(earlier("refund", target)?)?;
                 // Only a repeated refund reports false. Refunding a line that charged nothing is a successful no-op.
@@ -186,25 +155,20 @@ impl Run {
                 let entry = self.ledger.get(earlier("renew", target)?)?;
                 Ok(jsonl::renewed(self.replay.renew(at, entry.granted())?)?)
             }
-            EventKind::Adjust { policy, key, units } => Ok(jsonl::adjusted(&self.replay.adjust(
-                at,
-                &policy,
-                &key,
-                units,
-                windows.first().copied().flatten(),
-            )?)?),
+            EventKind::Adjust { policy, key, units, window } => {
+                Ok(jsonl::adjusted(&self.replay.adjust(at, &policy, &key, units, window)?)?)
+            }
             EventKind::Credit { policy, change } => Ok(jsonl::credited(self.replay.credit(at, &policy, *change)?)?),
             EventKind::Override(spec) => {
                 self.replay.set_override(at, &spec)?;
                 Ok(jsonl::applied(None)?)
             }
-            EventKind::Assign(assignment) => self.assign(line, at, *assignment, options),
+            EventKind::Assign { change, anchor } => self.assign(line, at, *change, anchor),
             EventKind::Plan(plan) => {
                 self.replay.set_plan(at, &plan)?;
                 Ok(jsonl::applied(None)?)
             }
-            EventKind::Apply(policy) => self.apply(line, at, (*policy).into()),
-            EventKind::ApplySpec(spec) => self.apply(line, at, (*spec).into()),
+            EventKind::Apply(policy) => self.apply(line, at, *policy),
             EventKind::Forfeit => {
                 self.replay.forfeit(at)?;
                 self.forfeits += 1;
@@ -213,16 +177,20 @@ impl Run {
         }
     }
 
-    fn assign(&mut self, line: usize, at: Stamp, new: Assignment, options: AssignOptions) -> Result<String, StepError> {
+    fn assign(
+        &mut self,
+        line: usize,
+        at: Stamp,
+        change: PlanChange,
+        anchor: Option<WrittenAnchor>,
+    ) -> Result<String, StepError> {
         if self.policy_warnings.len() < LISTED_ITEMS
-            && let Some(anchor) = &options.anchor
+            && let Some((anchor, new)) = anchor.zip(change.assignment())
             && let Some(warning) = anchor.zone_warning(&new.plan, self.replay.policies())
         {
             self.policy_warnings.push(format!("line {}: {warning}", line + 1));
         }
-        let change = if new.plan.is_empty() { PlanChange::unassign(new.key) } else { PlanChange::assign(new) };
-        let from = options.from.map_or(ChangeTime::Now, ChangeTime::from);
-        self.replay.assign(at, change.with_at(from).with_end_period(options.end_period), false)?;
+        self.replay.assign(at, change, false)?;
         Ok(jsonl::applied(None)?)
     }
 
@@ -241,15 +209,9 @@ impl Run {
     }
 
     /// Runs a check, counts it, and stores its charges for later refunds.
-    fn check(
-        &mut self,
-        line: usize,
-        at: Stamp,
-        limits: Vec<NamedLimit>,
-        supplied: Supplied,
-        CheckOptions { list, peek, max_delay }: CheckOptions,
-    ) -> Result<String, StepError> {
-        match self.replay.check(at, limits, supplied, peek, max_delay)? {
+    fn check(&mut self, line: usize, at: Stamp, check: CheckEvent) -> Result<String, StepError> {
+        let CheckEvent { limits, options, list, peek, max_delay } = check;
+        match self.replay.check(at, limits, &options, peek, max_delay)? {
             CheckResult::Decided(outcome) => {
                 if let Some(granted) = &outcome.granted {
                     self.ledger.insert(line, granted)?;

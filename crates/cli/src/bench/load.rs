@@ -33,11 +33,6 @@ pub struct Workload {
     pub checks: Option<u64>,
 }
 
-// A name from earlier releases.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `Workload`")]
-pub use self::Workload as Plan;
-
 /// The state that all callers of a run share.
 #[derive(Debug, Default)]
 pub struct Run {
@@ -131,11 +126,6 @@ fn due_offset(before: u128, rate: u64) -> Duration {
     let nanos = before * 1_000_000_000 / u128::from(rate.max(1));
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `Checker`")]
-pub use self::Checker as Ask;
 
 #[cfg(test)]
 mod tests {

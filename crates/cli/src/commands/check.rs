@@ -175,11 +175,6 @@ pub async fn run(global: &Global, args: CheckArgs, peek: bool) -> Outcome {
     Ok(if view.allowed { Code::Ok } else { Code::Denied })
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `LimitArg`")]
-pub use self::LimitArg as Also;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::{ArgGroup, ArgMatches, Args, FromArgMatches, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use quorate_client::admin::{NewOverride, OverrideChange};
 use quorate_core::{Anchor, Micros, Override, Rate};
 
@@ -52,38 +52,7 @@ pub enum OverrideCommand {
 /// The flags that set a number.
 const NUMBERS: [&str; 6] = ["limit", "window", "capacity", "refill", "queue", "rate"];
 
-/// Arguments of `override set`. A number that is given as a multiple, such as `10x`, is `None` here.
-#[derive(Debug)]
-#[non_exhaustive]
-pub struct SetArgs {
-    /// The name of the policy.
-    pub policy: String,
-    /// The key that gets the other numbers.
-    pub key: String,
-    /// The limit of a window or a concurrency limit.
-    pub limit: Option<u64>,
-    /// The length of a window.
-    pub window: Option<Micros>,
-    /// The capacity of a token bucket.
-    pub capacity: Option<u64>,
-    /// The refill of a token bucket.
-    pub refill: Option<Rate>,
-    /// The length of a leaky bucket's queue.
-    pub queue: Option<u64>,
-    /// The rate of a leaky bucket.
-    pub rate: Option<Rate>,
-    /// Whether the key is not limited.
-    pub unlimited: bool,
-    /// The time after which the override ends.
-    pub lifetime: Option<Duration>,
-    /// The reason for the override.
-    pub reason: Option<String>,
-    anchor: Option<Anchor>,
-    relative: Relative,
-    secret: PossibleSecret,
-}
-
-/// The command line of `override set`.
+/// Arguments of `override set`.
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("numbers").args(NUMBERS).args(["anchor", "unlimited"]).required(true).multiple(true),
@@ -91,11 +60,11 @@ pub struct SetArgs {
                   such as 10x or 1.5x, and units may add to them: +500. A larger capacity is available to the key at once. \
                   `quorate explain KEY` shows the numbers that a key has now."
 )]
-struct Flags {
+pub struct SetArgs {
     /// Name of the policy
-    policy: String,
+    pub(super) policy: String,
     /// Key that gets the other numbers
-    key: String,
+    pub(super) key: String,
     /// For a window or a concurrency limit: the key's limit, such as 500, +500 or 10x; 0 denies everything
     #[arg(long, value_name = "UNITS", value_parser = parse_units, allow_negative_numbers = true)]
     limit: Option<Amount<u64>>,
@@ -133,49 +102,22 @@ struct Flags {
     secret: PossibleSecret,
 }
 
-// The released fields of `SetArgs` cannot hold a multiple, so it is parsed through `Flags`.
-impl Args for SetArgs {
-    fn augment_args(command: clap::Command) -> clap::Command {
-        Flags::augment_args(command)
+impl SetArgs {
+    /// Returns whether the override denies every check.
+    pub(super) fn denies_all(&self) -> bool {
+        self.limit == Some(Amount::Exact(0))
     }
 
-    fn augment_args_for_update(command: clap::Command) -> clap::Command {
-        Flags::augment_args(command)
-    }
-}
-
-impl FromArgMatches for SetArgs {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let flags = Flags::from_arg_matches(matches)?;
-        let relative = Relative {
-            limit: flags.limit.and_then(Amount::formula),
-            capacity: flags.capacity.and_then(Amount::formula),
-            queue: flags.queue.and_then(Amount::formula),
-            refill: flags.refill.and_then(Amount::formula),
-            rate: flags.rate.and_then(Amount::formula),
-            until_reset: flags.until.is_some(),
-        };
-        Ok(SetArgs {
-            policy: flags.policy,
-            key: flags.key,
-            limit: flags.limit.and_then(Amount::exact),
-            window: flags.window,
-            capacity: flags.capacity.and_then(Amount::exact),
-            refill: flags.refill.and_then(Amount::exact),
-            queue: flags.queue.and_then(Amount::exact),
-            rate: flags.rate.and_then(Amount::exact),
-            unlimited: flags.unlimited,
-            lifetime: flags.lifetime,
-            reason: flags.reason,
-            anchor: flags.anchor,
-            relative,
-            secret: flags.secret,
-        })
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        *self = SetArgs::from_arg_matches(matches)?;
-        Ok(())
+    /// Returns the parts that depend on the key's present numbers.
+    fn relative(&self) -> Relative {
+        Relative {
+            limit: self.limit.and_then(Amount::formula),
+            capacity: self.capacity.and_then(Amount::formula),
+            queue: self.queue.and_then(Amount::formula),
+            refill: self.refill.and_then(Amount::formula),
+            rate: self.rate.and_then(Amount::formula),
+            until_reset: self.until.is_some(),
+        }
     }
 }
 
@@ -190,7 +132,7 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
             Box::pin(args.secret.refuse(global, &args.policy, &args.key)).await?;
             args.key = Box::pin(connect::counted_key(global, Some(&args.policy), args.key.clone())).await;
             connect::validate_key(&args.policy, &args.key)?;
-            let (relative, mut new) = (args.relative, request(*args));
+            let (relative, mut new) = (args.relative(), request(*args));
             if relative != Relative::default() {
                 Box::pin(resolve(global, relative, &mut new)).await?;
             }
@@ -269,9 +211,12 @@ async fn resolve(global: &Global, relative: Relative, new: &mut NewOverride) -> 
 
 fn request(args: SetArgs) -> NewOverride {
     let mut value = Override::new(args.key);
-    (value.limit, value.window, value.anchor) = (args.limit, args.window, args.anchor);
-    (value.capacity, value.refill) = (args.capacity, args.refill);
-    (value.queue, value.rate) = (args.queue, args.rate);
+    (value.window, value.anchor) = (args.window, args.anchor);
+    value.limit = args.limit.and_then(Amount::exact);
+    value.capacity = args.capacity.and_then(Amount::exact);
+    value.refill = args.refill.and_then(Amount::exact);
+    value.queue = args.queue.and_then(Amount::exact);
+    value.rate = args.rate.and_then(Amount::exact);
     (value.unlimited, value.reason) = (args.unlimited, args.reason.unwrap_or_default());
     let mut new = NewOverride::of(args.policy, value);
     new.lifetime = args.lifetime;

@@ -141,17 +141,6 @@ impl View for NodeOutcomeView {
     }
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `NodeOutcome`")]
-pub use self::NodeOutcome as Fate;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `NodeOutcomeView`")]
-pub use self::NodeOutcomeView as FateView;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `NodeReplicaView`")]
-pub use self::NodeReplicaView as HeldView;
-
 #[cfg(test)]
 mod tests {
     use quorate_proto::v1::node::Standing::Leaving;

@@ -16,124 +16,83 @@ mod values;
 use quorate_core::policy::fields::{self as policy_fields, Field, FieldValue};
 use quorate_core::policy::file::{OverrideSpec, PlanSpec};
 use quorate_core::text::number::parse_cost;
-use quorate_core::{Assignment, Cost, CreditChange, Floor, Micros, Stamp, UnitsError, caps};
+use quorate_core::{Cost, CreditChange, Floor, LimitOptions, Micros, PlanChange, PolicyDef, Stamp, UnitsError, caps};
 use serde_json::Value;
 
 use self::credits::{read_credit, read_void};
 use self::error::EventError;
-pub(super) use self::plans::AssignOptions;
 use self::plans::{read_assignment, read_plan};
 use self::values::{Fields, boolean, integer_field, reject_unknown_fields, shown, type_name};
+use crate::assignments::times::WrittenAnchor;
 
 /// One event of a trace.
-///
-/// ```
-/// use quorate_cli::backtest::trace::{Event, EventKind};
-/// let event = Event::parse(r#"{"at_us": 5, "policy": "p", "key": "k"}"#).unwrap();
-/// assert!(matches!(event.kind, EventKind::Check { ref limits, .. } if limits[0].cost.get() == 1));
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
+#[derive(Debug)]
+pub(super) struct Event {
     /// The time of the event. A time before the previous event's is treated as equal to it.
-    pub at: Stamp,
-    /// The operation to perform.
-    pub kind: EventKind,
+    pub(super) at: Stamp,
+    pub(super) kind: EventKind,
 }
 
 /// The operation that an event performs.
-///
-/// ```
-/// use quorate_cli::backtest::trace::EventKind;
-/// assert_ne!(EventKind::Refund { line: 0 }, EventKind::Refund { line: 1 });
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(deprecated, reason = "the released `EventKind` holds the stored form of a policy")]
-pub enum EventKind {
-    /// A check of one or more limits.
-    Check {
-        /// The limits, in the order given.
-        limits: Vec<NamedLimit>,
-        /// True if the limits were given as a `limits` array. The result then has such an array too.
-        list: bool,
-        /// True if the check must not charge anything.
-        peek: bool,
-        /// The longest leaky-bucket delay that the caller accepts.
-        max_delay: Option<Micros>,
-    },
-    /// Refunds the check on an earlier line.
+#[derive(Debug)]
+pub(super) enum EventKind {
+    Check(CheckEvent),
+    /// Refunds the check on an earlier line, counting from 0.
     Refund {
-        /// The zero-based line number of the check.
         line: usize,
     },
-    /// Installs a policy without options, replacing any policy with the same name.
-    Apply(Box<quorate_core::Policy>),
-    /// Like `Apply`, for a policy that has options.
-    ApplySpec(Box<quorate_core::PolicySpec>),
+    /// Renews the permit that the check on an earlier line took, counting from 0.
+    Renew {
+        line: usize,
+    },
+    /// Installs a policy, replacing any policy with the same name.
+    Apply(Box<PolicyDef>),
     /// Charges every key its policy's escrow, as a new leader does after a crash.
     Forfeit,
-    /// Like `Check`, for a check in which the caller supplies a limit.
-    CheckWithLimits {
-        /// The limits, in the order given.
-        limits: Vec<NamedLimit>,
-        /// The caller's limit for each of `limits`.
-        caller_limits: Vec<Option<u64>>,
-        /// True if the limits were given as a `limits` array.
-        list: bool,
-        /// True if the check must not charge anything.
-        peek: bool,
-        /// The longest leaky-bucket delay that the caller accepts.
-        max_delay: Option<Micros>,
-    },
     /// Replaces a key's override. An override that sets nothing removes it.
     Override(Box<OverrideSpec>),
-    /// Records usage after the fact, or gives it back.
+    /// Records usage after the fact, or gives it back if `units` is negative. `window` is the caller's.
     Adjust {
-        /// The policy's name.
         policy: String,
-        /// The key.
         key: String,
-        /// The units to charge. A negative number gives units back.
         units: i64,
+        window: Option<Micros>,
     },
-    /// Renews the permit that the check on an earlier line took.
-    Renew {
-        /// The zero-based line number of the check.
-        line: usize,
+    /// Replaces or removes a key's assignment. `anchor` is the change's anchor as the trace spells it.
+    Assign {
+        change: Box<PlanChange>,
+        anchor: Option<WrittenAnchor>,
     },
-    /// Replaces a key's assignment, or removes it if the plan's name is empty.
-    Assign(Box<Assignment>),
     /// Adds or replaces a plan.
     Plan(Box<PlanSpec>),
-    /// A check or an adjustment in which the caller supplies a window, with the window for each of its limits.
-    WithWindows(Box<EventKind>, Vec<Option<Micros>>),
-    /// A check in which a limit has a floor, with the floor of each of its limits. It may contain `WithWindows`.
-    #[non_exhaustive]
-    WithFloors(Box<EventKind>, Vec<Floor>),
     /// Adds or voids a lot of credits.
-    #[non_exhaustive]
     Credit {
-        /// The policy's name.
         policy: String,
-        /// The key and its lot.
         change: Box<CreditChange>,
     },
 }
 
+/// A check of one or more limits.
+#[derive(Debug)]
+pub(super) struct CheckEvent {
+    /// The limits, in the order given.
+    pub(super) limits: Vec<NamedLimit>,
+    /// The options of each of `limits`.
+    pub(super) options: Vec<LimitOptions>,
+    /// True if the limits were given as a `limits` array. The result then has such an array too.
+    pub(super) list: bool,
+    /// True if the check must not charge anything.
+    pub(super) peek: bool,
+    /// The longest leaky-bucket delay that the caller accepts.
+    pub(super) max_delay: Option<Micros>,
+}
+
 /// A limit identified by policy name and key text.
-///
-/// ```
-/// use quorate_cli::backtest::trace::NamedLimit;
-/// use quorate_core::Cost;
-/// assert_eq!(NamedLimit { policy: "p".into(), key: "k".into(), cost: Cost::ONE }.key, "k");
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NamedLimit {
-    /// The policy's name.
-    pub policy: String,
-    /// The key.
-    pub key: String,
-    /// The cost to charge.
-    pub cost: Cost,
+pub(super) struct NamedLimit {
+    pub(super) policy: String,
+    pub(super) key: String,
+    pub(super) cost: Cost,
 }
 
 /// The lowest `at_us` that may have a fraction, in 1973. Below it, a fraction suggests seconds or milliseconds.
@@ -141,19 +100,11 @@ const FRACTIONAL_TIME_MIN_US: f64 = 1e14;
 
 impl Event {
     /// Parses one line of a trace. The error describes the problem and the valid values.
-    pub fn parse(line: &str) -> Result<Event, String> {
-        match Event::parse_with_options(line)? {
-            (event, AssignOptions { from: None, end_period: false, .. }) => Ok(event),
-            _ => Err("an `Event` cannot hold from_us or end_period; replay the trace with `backtest::run`".into()),
-        }
-    }
-
-    /// Like [`parse`](Self::parse), and also returns the options of an assignment.
-    pub(super) fn parse_with_options(line: &str) -> Result<(Event, AssignOptions), String> {
+    pub(super) fn parse(line: &str) -> Result<Event, String> {
         Event::read(line).map_err(|error| error.to_string())
     }
 
-    fn read(line: &str) -> Result<(Event, AssignOptions), EventError> {
+    fn read(line: &str) -> Result<Event, EventError> {
         let mut value = json::read(line).map_err(|error| EventError::Json(error).advise(syntax_hint(line)))?;
         remove_nulls(&mut value);
         let Value::Object(fields) = value else {
@@ -169,8 +120,7 @@ impl Event {
         } else if fields.contains_key("override") {
             EventKind::Override(Box::new(read_override(object(&fields, "override")?)?))
         } else if fields.contains_key("assign") {
-            let (assignment, options) = read_assignment(object(&fields, "assign")?)?;
-            return Ok((Event { at, kind: EventKind::Assign(Box::new(assignment)) }, options));
+            read_assignment(object(&fields, "assign")?)?
         } else if fields.get("plan").is_some_and(Value::is_object) {
             EventKind::Plan(Box::new(read_plan(object(&fields, "plan")?)?))
         } else if fields.contains_key("adjust") {
@@ -191,7 +141,7 @@ impl Event {
         } else {
             read_check(&fields)?
         };
-        Ok((Event { at, kind }, AssignOptions::default()))
+        Ok(Event { at, kind })
     }
 }
 
@@ -288,9 +238,7 @@ fn read_adjustment(fields: &Fields) -> Result<EventKind, EventError> {
         _ => value.as_f64(),
     };
     match units.filter(|units| units.fract() == 0.0 && units.abs() <= caps::UNITS as f64) {
-        Some(units) => {
-            Ok(with_windows(EventKind::Adjust { policy, key, units: units as i64 }, vec![read_window(fields)?]))
-        }
+        Some(units) => Ok(EventKind::Adjust { policy, key, units: units as i64, window: read_window(fields)? }),
         None => {
             Err(EventError::value("units", shown(value), format!("expected an integer from -{0} to {0}", caps::UNITS)))
         }
@@ -298,14 +246,11 @@ fn read_adjustment(fields: &Fields) -> Result<EventKind, EventError> {
 }
 
 fn read_check(fields: &Fields) -> Result<EventKind, EventError> {
-    let (mut caller_limits, mut windows, mut floors) = (Vec::new(), Vec::new(), Vec::new());
-    let mut read = |place: usize, fields: &Fields| {
-        windows.push(read_window(fields)?);
-        floors.push(read_floor(fields)?);
-        if let Some(limit) = integer_field(fields, "limit", caps::UNITS)? {
-            caller_limits.resize(place, None);
-            caller_limits.push(Some(limit));
-        }
+    let mut options = Vec::new();
+    let mut read = |fields: &Fields| {
+        let (window, floor) = (read_window(fields)?, read_floor(fields)?);
+        let limit = integer_field(fields, "limit", caps::UNITS)?;
+        options.push(LimitOptions { limit, window, floor, ..LimitOptions::default() });
         read_limit(fields)
     };
     let (limits, list) = match fields.get("limits") {
@@ -314,17 +259,17 @@ fn read_check(fields: &Fields) -> Result<EventKind, EventError> {
                 fields,
                 &["at_us", "policy", "key", "cost", "limit", "window_us", "leave", "peek", "max_delay_us"],
             )?;
-            (vec![read(0, fields)?], false)
+            (vec![read(fields)?], false)
         }
         Some(Value::Array(limits)) => {
             reject_unknown_fields(fields, &["at_us", "limits", "peek", "max_delay_us"])?;
             if limits.is_empty() || limits.len() > caps::LIMITS_PER_CHECK {
                 return Err(EventError::LimitCount(limits.len()));
             }
-            let limits = limits.iter().enumerate().map(|(place, limit)| match limit {
+            let limits = limits.iter().map(|limit| match limit {
                 Value::Object(fields) => {
                     reject_unknown_fields(fields, &["policy", "key", "cost", "limit", "window_us", "leave"])
-                        .and_then(|()| read(place, fields))
+                        .and_then(|()| read(fields))
                 }
                 other => {
                     Err(EventError::value("a limit", type_name(other), "expected an object with policy, key and cost"))
@@ -339,14 +284,7 @@ fn read_check(fields: &Fields) -> Result<EventKind, EventError> {
         Some(peek) => boolean(peek).ok_or_else(|| EventError::value("peek", shown(peek), "expected true or false"))?,
     };
     let max_delay = integer_field(fields, "max_delay_us", caps::LONGEST_US as u64)?.map(|us| Micros(us as i64));
-    let kind = if caller_limits.is_empty() {
-        EventKind::Check { limits, list, peek, max_delay }
-    } else {
-        caller_limits.resize(limits.len(), None);
-        EventKind::CheckWithLimits { limits, caller_limits, list, peek, max_delay }
-    };
-    let kind = with_windows(kind, windows);
-    Ok(if floors.iter().all(|floor| floor.is_none()) { kind } else { EventKind::WithFloors(Box::new(kind), floors) })
+    Ok(EventKind::Check(CheckEvent { limits, options, list, peek, max_delay }))
 }
 
 fn read_floor(fields: &Fields) -> Result<Floor, EventError> {
@@ -360,10 +298,6 @@ fn read_floor(fields: &Fields) -> Result<Floor, EventError> {
 
 fn read_window(fields: &Fields) -> Result<Option<Micros>, EventError> {
     Ok(integer_field(fields, "window_us", caps::SPAN_MAX_US as u64)?.map(|us| Micros(us as i64)))
-}
-
-fn with_windows(kind: EventKind, windows: Vec<Option<Micros>>) -> EventKind {
-    if windows.iter().any(Option::is_some) { EventKind::WithWindows(Box::new(kind), windows) } else { kind }
 }
 
 /// Returns the fields `policy` and `key`. `missing` gives the error for one that is absent.
@@ -399,20 +333,13 @@ fn read_limit(fields: &Fields) -> Result<NamedLimit, EventError> {
     Ok(NamedLimit { policy, key, cost: cost.ok_or(EventError::Rule("the cost is too large"))? })
 }
 
-#[allow(deprecated, reason = "the released `EventKind` holds the stored form of a policy")]
 fn read_apply(value: &Value) -> Result<EventKind, EventError> {
     let Value::Object(fields) = value else {
         return Err(EventError::value("apply", type_name(value), "expected an object with the policy's fields"));
     };
     let fields: Vec<Field<'_>> = fields.iter().map(|(name, value)| Field { name, value: field_value(value) }).collect();
-    Ok(
-        match policy_fields::read_spec(&fields, caps::EXACT_UNITS)
-            .map_err(|mistakes| EventError::Mistakes("apply", mistakes))?
-        {
-            spec if spec.options.is_empty() => EventKind::Apply(Box::new(spec.policy)),
-            spec => EventKind::ApplySpec(Box::new(spec)),
-        },
-    )
+    let policy = policy_fields::read_def(&fields, caps::EXACT_UNITS);
+    Ok(EventKind::Apply(Box::new(policy.map_err(|mistakes| EventError::Mistakes("apply", mistakes))?)))
 }
 
 fn field_value(value: &Value) -> FieldValue<'_> {

@@ -2,23 +2,15 @@
 
 use quorate_core::policy::fields::{Field, read_plan_limit};
 use quorate_core::policy::file::PlanSpec;
-use quorate_core::{Assignment, Stamp, caps};
+use quorate_core::{Assignment, ChangeTime, PlanChange, Stamp, caps};
 use serde_json::Value;
 
 use super::error::EventError;
-use super::field_value;
 use super::values::{Fields, boolean, integer_field, reject_unknown_fields, shown, text, type_name};
+use super::{EventKind, field_value};
 use crate::assignments::times::WrittenAnchor;
 
-/// The parts of an `assign` event for which the released `EventKind` has no place.
-#[derive(Debug, Default)]
-pub(crate) struct AssignOptions {
-    pub(crate) from: Option<Stamp>,
-    pub(crate) end_period: bool,
-    pub(crate) anchor: Option<WrittenAnchor>,
-}
-
-pub(super) fn read_assignment(fields: &Fields) -> Result<(Assignment, AssignOptions), EventError> {
+pub(super) fn read_assignment(fields: &Fields) -> Result<EventKind, EventError> {
     reject_unknown_fields(fields, &["key", "plan", "anchor", "from_us", "end_period"])?;
     let key = text(fields, "key")?.ok_or(EventError::Missing { event: "assignment", field: "key" })?;
     if key.len() > caps::KEY_BYTES {
@@ -38,8 +30,12 @@ pub(super) fn read_assignment(fields: &Fields) -> Result<(Assignment, AssignOpti
         }
         None => false,
     };
-    let assignment = Assignment::new(key, plan.unwrap_or_default()).with_anchor(anchor.as_ref().map(|it| it.anchor));
-    Ok((assignment, AssignOptions { from, end_period, anchor }))
+    let change = match plan.filter(|plan| !plan.is_empty()) {
+        Some(plan) => PlanChange::assign(Assignment::new(key, plan).with_anchor(anchor.as_ref().map(|it| it.anchor))),
+        None => PlanChange::unassign(key),
+    };
+    let change = change.with_at(from.map_or(ChangeTime::Now, ChangeTime::from)).with_end_period(end_period);
+    Ok(EventKind::Assign { change: Box::new(change), anchor })
 }
 
 pub(super) fn read_plan(fields: &Fields) -> Result<PlanSpec, EventError> {

@@ -6,7 +6,7 @@ use super::*;
 fn exported_booleans_are_accepted() {
     let event = |peek: &str| Event::parse(&format!(r#"{{"at_us": 1, "policy": "p", "key": "k", "peek": {peek}}}"#));
     for (text, expected) in [("\"TRUE\"", true), ("1", true), ("1.0", true), ("\"False\"", false), ("0", false)] {
-        assert!(matches!(event(text).unwrap().kind, EventKind::Check { peek, .. } if peek == expected), "{text}");
+        assert!(matches!(event(text).unwrap().kind, EventKind::Check(check) if check.peek == expected), "{text}");
     }
 }
 

@@ -45,11 +45,6 @@ pub struct UrlWorkload {
     pub timeout: Duration,
 }
 
-// A name from earlier releases.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `UrlWorkload`")]
-pub use self::UrlWorkload as Plan;
-
 /// The state that all callers of a run share.
 #[derive(Debug, Default)]
 pub struct Run {
@@ -187,14 +182,6 @@ async fn retry_after_wait(
     }
     Some(result)
 }
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `Response`")]
-pub use self::Response as Answer;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `RetryAfter`")]
-pub use self::RetryAfter as Wait;
 
 #[cfg(test)]
 mod tests;

@@ -45,7 +45,8 @@ pub(super) fn first(command: &mut Command) -> Option<(Option<&String>, &mut Stri
         Command::Unblock(args) => (Some(&args.policy), &mut args.key, Purpose::Lift),
         Command::Override(OverrideCommand::Rm { policy, key }) => (Some(policy), key, Purpose::Lift),
         Command::Override(OverrideCommand::Set(args)) => {
-            (Some(&args.policy), &mut args.key, if args.limit == Some(0) { Purpose::Deny } else { Purpose::Override })
+            let purpose = if args.denies_all() { Purpose::Deny } else { Purpose::Override };
+            (Some(&args.policy), &mut args.key, purpose)
         }
         Command::Usage(UsageCommand::Get { policy, key, .. })
         | Command::Credits(

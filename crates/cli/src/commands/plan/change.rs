@@ -1,6 +1,6 @@
 //! `plan assign`, `plan unassign` and `plan unschedule`: one change of one key.
 
-use clap::{ArgMatches, Args, FromArgMatches};
+use clap::Args;
 use quorate_client::admin::{Admin, PlanChangeResult};
 use quorate_core::{ChangeTime, PlanChange, Stamp};
 
@@ -35,32 +35,6 @@ impl ChangeOptions {
 
 pub(super) fn parse_at(text: &str) -> Result<ChangeTime, ArgumentError> {
     parse_when(text, ChangeTime::PeriodEnd, "now")
-}
-
-/// The value of `--anchor` with its zone, which the released field cannot hold. It adds no flag.
-#[doc(hidden)]
-#[derive(Debug)]
-pub struct AnchorZone(pub(super) Option<WrittenAnchor>);
-
-impl Args for AnchorZone {
-    fn augment_args(command: clap::Command) -> clap::Command {
-        command
-    }
-
-    fn augment_args_for_update(command: clap::Command) -> clap::Command {
-        command
-    }
-}
-
-impl FromArgMatches for AnchorZone {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        Ok(AnchorZone(matches.get_raw("anchor").and_then(|mut texts| texts.next()?.to_str()?.parse().ok())))
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        *self = AnchorZone::from_arg_matches(matches)?;
-        Ok(())
-    }
 }
 
 pub(super) async fn run(

@@ -10,12 +10,12 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use quorate_client::admin::Admin;
-use quorate_core::{Anchor, Assignment, PlanChange, Stamp, Subscription};
+use quorate_core::{Assignment, PlanChange, Stamp, Subscription};
 
-pub use self::change::{AnchorZone, ChangeOptions};
-pub use self::sync::SyncArgs;
-pub use crate::assignments::Layout;
-use crate::assignments::times::{parse_anchor, parse_instant};
+use self::change::ChangeOptions;
+use self::sync::SyncArgs;
+use crate::assignments::Layout;
+use crate::assignments::times::{WrittenAnchor, parse_instant};
 use crate::connect;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
@@ -36,14 +36,10 @@ pub enum PlanCommand {
         key: String,
         /// Name of the plan
         plan: String,
-        // Precedes `anchor`, whose parser takes the text away.
-        #[doc(hidden)]
-        #[command(flatten)]
-        zone: AnchorZone,
         /// The subscription's original billing anchor, such as 2026-01-31T10:22:00Z or Unix seconds; not the start of its
         /// current period, which a short month may have moved [default: the policy's]
-        #[arg(long, value_name = "TIME", value_parser = parse_anchor)]
-        anchor: Option<Anchor>,
+        #[arg(long, value_name = "TIME")]
+        anchor: Option<WrittenAnchor>,
         /// The options of the change.
         #[command(flatten)]
         options: ChangeOptions,
@@ -114,9 +110,10 @@ pub enum PlanCommand {
 pub(super) async fn run(global: &Global, command: PlanCommand) -> Outcome {
     let admin = connect::admin(global)?;
     match command {
-        PlanCommand::Assign { key, plan, zone, anchor, options } => {
-            let change = PlanChange::assign(Assignment::new(key, plan).with_anchor(anchor));
-            change::run(&admin, global.output, options.apply_to(change), zone.0).await?;
+        PlanCommand::Assign { key, plan, anchor, options } => {
+            let assignment = Assignment::new(key, plan).with_anchor(anchor.as_ref().map(|written| written.anchor));
+            let change = PlanChange::assign(assignment);
+            change::run(&admin, global.output, options.apply_to(change), anchor).await?;
         }
         PlanCommand::Unassign { key, options } => {
             change::run(&admin, global.output, options.apply_to(PlanChange::unassign(key)), None).await?;
