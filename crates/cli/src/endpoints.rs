@@ -9,11 +9,11 @@ const HTTPS: &str = "https://";
 /// The nodes to contact. Dials start a short delay apart and overlap, so any of the nodes may answer. Never empty;
 /// duplicates are dropped. If one has the scheme `https://`, all keep it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Endpoints(pub(crate) Vec<String>);
+pub(crate) struct Endpoints(pub(crate) Vec<String>);
 
 /// The nodes of a new cluster. Never empty; duplicates are an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Nodes(pub(crate) Vec<String>);
+pub(crate) struct Nodes(pub(crate) Vec<String>);
 
 /// Returns whether `node` is one of `addresses`, however either is spelled.
 pub(crate) fn is_listed(addresses: &[String], node: &str) -> bool {
@@ -23,10 +23,6 @@ pub(crate) fn is_listed(addresses: &[String], node: &str) -> bool {
 impl FromStr for Endpoints {
     type Err = Error;
 
-    /// ```
-    /// let read = |text: &str| text.parse::<quorate_cli::endpoints::Endpoints>().unwrap();
-    /// assert_eq!(read("a:7600,7601"), read("a:7600,a:7601"));
-    /// ```
     fn from_str(text: &str) -> Result<Self, Error> {
         address::endpoints([text]).map(|addresses| Endpoints(with_scheme(addresses, text)))
     }
@@ -52,11 +48,24 @@ fn with_scheme(addresses: Vec<String>, list: &str) -> Vec<String> {
 impl FromStr for Nodes {
     type Err = Error;
 
-    /// ```
-    /// let twice = "a:7600,b:7600,a:7600".parse::<quorate_cli::endpoints::Nodes>();
-    /// assert_eq!(twice.unwrap_err().to_string(), "node a:7600 is named twice; name each node once");
-    /// ```
     fn from_str(text: &str) -> Result<Self, Error> {
         address::nodes([text]).map(|addresses| Nodes(with_scheme(addresses, text)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn port_alone_takes_the_host_before_it() {
+        let read = |text: &str| text.parse::<Endpoints>().unwrap();
+        assert_eq!(read("a:7600,7601"), read("a:7600,a:7601"));
+    }
+
+    #[test]
+    fn node_named_twice_is_refused() {
+        let twice = "a:7600,b:7600,a:7600".parse::<Nodes>();
+        assert_eq!(twice.unwrap_err().to_string(), "node a:7600 is named twice; name each node once");
     }
 }

@@ -9,7 +9,7 @@ use crate::policies::PolicyFileError;
 /// The exit code of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Code {
+pub(crate) enum Code {
     /// The command succeeded. For a check: the request is allowed.
     Ok = 0,
     /// A failure without a more specific code, such as an invalid policy file or a request rejected as invalid.
@@ -38,7 +38,7 @@ pub enum Code {
 }
 
 /// The list of exit codes that `--help` prints.
-pub const HELP: &str = "\
+pub(crate) const HELP: &str = "\
 Exit codes:
   0  success; for check, peek and reserve: allowed
   1  failure without a more specific code
@@ -55,34 +55,34 @@ Exit codes:
 
 /// A failed command's exit code and message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub(crate) struct Failure {
     /// The exit code.
-    pub code: Code,
+    pub(crate) code: Code,
     /// A description of the failure and its remedy. May span several lines.
-    pub message: String,
+    pub(crate) message: String,
     /// True if the outcome is unknown: the operation may have taken effect despite the failure.
-    pub may_be_done: bool,
+    pub(crate) may_be_done: bool,
 }
 
 impl Failure {
     /// Creates a failure with the given exit code.
-    pub fn new(code: Code, message: impl fmt::Display) -> Failure {
+    pub(crate) fn new(code: Code, message: impl fmt::Display) -> Failure {
         Failure { code, message: message.to_string(), may_be_done: false }
     }
 
     /// Creates a general failure (exit code 1).
-    pub fn failed(message: impl fmt::Display) -> Failure {
+    pub(crate) fn failed(message: impl fmt::Display) -> Failure {
         Failure::new(Code::Failed, message)
     }
 
     /// Creates a usage error (exit code 2).
-    pub fn usage(message: impl fmt::Display) -> Failure {
+    pub(crate) fn usage(message: impl fmt::Display) -> Failure {
         Failure::new(Code::Usage, message)
     }
 }
 
 /// The result of a command.
-pub type Outcome = Result<Code, Failure>;
+pub(crate) type Outcome = Result<Code, Failure>;
 
 impl From<PolicyFileError> for Failure {
     fn from(error: PolicyFileError) -> Self {

@@ -12,7 +12,7 @@ use crate::output::Format;
 
 /// Options that every command accepts.
 #[derive(Clone, Debug, Args)]
-pub struct Global {
+pub(crate) struct Global {
     /// The nodes to contact, if `--endpoints`, `QUORATE_ENDPOINTS` or a context names them.
     #[arg(
         long,
@@ -26,7 +26,7 @@ pub struct Global {
              [default: {DEFAULT_ENDPOINTS}]"
         )
     )]
-    pub endpoints: Option<Endpoints>,
+    pub(crate) endpoints: Option<Endpoints>,
     /// True if `endpoints` came from the command line rather than from the environment.
     #[arg(skip)]
     pub(crate) endpoints_from_flag: bool,
@@ -41,7 +41,7 @@ pub struct Global {
         value_parser = duration::parse_nonzero,
         hide_env_values = true
     )]
-    pub timeout: Duration,
+    pub(crate) timeout: Duration,
     /// Format of the data on standard output; messages and errors go to standard error
     #[arg(
         short,
@@ -53,7 +53,7 @@ pub struct Global {
         value_name = "FORMAT",
         default_value_t
     )]
-    pub output: Format,
+    pub(crate) output: Format,
     /// The certificates and the token.
     #[command(flatten)]
     pub(crate) credentials: Credentials,
@@ -70,7 +70,7 @@ const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7600,7601,7602";
 
 impl Global {
     /// Returns the `host:port` of each node to contact. Defaults to the addresses of `quorated dev`.
-    pub fn nodes(&self) -> Vec<String> {
+    pub(crate) fn nodes(&self) -> Vec<String> {
         let default = || DEFAULT_ENDPOINTS.parse().expect("the default endpoints are valid");
         self.endpoints.clone().unwrap_or_else(default).addresses()
     }

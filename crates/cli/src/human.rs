@@ -7,11 +7,7 @@ pub(crate) fn micros(duration: std::time::Duration) -> u64 {
 
 /// Formats a duration in microseconds, such as `350µs`, `1.5ms`, `12.35s`, `2m5s`, `3h12m` or `2d3h`. Rounds up, so
 /// that a caller who waits for the displayed time never retries too early.
-///
-/// ```
-/// assert_eq!(quorate_cli::human::duration(1_500_000), "1.5s");
-/// ```
-pub fn duration(us: u64) -> String {
+pub(crate) fn duration(us: u64) -> String {
     match us {
         0 => "0s".into(),
         1..1_000 => format!("{us}µs"),
@@ -47,11 +43,7 @@ fn pair(us: u64, large: (u64, &str), small: (u64, &str)) -> String {
 }
 
 /// Formats microseconds since the Unix epoch, as in `2026-12-01 01:05:54.123456 UTC`.
-///
-/// ```
-/// assert_eq!(quorate_cli::human::time(0), "1970-01-01 00:00:00 UTC");
-/// ```
-pub fn time(us: i64) -> String {
+pub(crate) fn time(us: i64) -> String {
     let (seconds, micros) = (us.div_euclid(1_000_000), us.rem_euclid(1_000_000));
     let (year, month, day) = date(seconds.div_euclid(86_400));
     let of_day = seconds.rem_euclid(86_400);
@@ -84,11 +76,7 @@ fn date(days: i64) -> (i64, i64, i64) {
 }
 
 /// Formats an integer with thousands separators, as in `1,234,567`.
-///
-/// ```
-/// assert_eq!(quorate_cli::human::count(1_234_567), "1,234,567");
-/// ```
-pub fn count(number: u64) -> String {
+pub(crate) fn count(number: u64) -> String {
     indicatif::HumanCount(number).to_string()
 }
 
@@ -98,11 +86,7 @@ pub(crate) fn signed(number: i64) -> String {
 }
 
 /// Formats a size in binary units, such as `512 B`, `1.5 KiB` or `64 MiB`.
-///
-/// ```
-/// assert_eq!(quorate_cli::human::bytes(64 << 20), "64 MiB");
-/// ```
-pub fn bytes(bytes: u64) -> String {
+pub(crate) fn bytes(bytes: u64) -> String {
     let units = [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
     match units.into_iter().find(|(unit, _)| bytes >= *unit) {
         None => format!("{bytes} B"),

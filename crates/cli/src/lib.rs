@@ -1,46 +1,45 @@
 //! The `quorate` command-line tool.
 //!
-//! This crate is not meant to be used as a library: its items are public so that tests can reach them. Programs use
-//! `quorate-client`, or run `quorate --output json`.
+//! This crate is not meant to be used as a library: it exports only [`main`]. Programs use `quorate-client`, or run
+//! `quorate --output json`.
 //!
-//! [`commands`] has one module per subcommand. A command's output is plain data in [`views`], rendered by pure
+//! `commands` has one module per subcommand. A command's output is plain data in `views`, rendered by pure
 //! functions. The tool uses only a cluster's public API and contains no rate-limiting logic: `backtest` runs
 //! `quorate_core`.
 
 mod argument_error;
 mod assignments;
-pub mod backtest;
-pub mod bench;
+mod backtest;
+mod bench;
 mod books;
 mod bundle;
 mod caps;
-pub mod commands;
+mod commands;
 mod connect;
 mod consent;
 mod credentials;
 mod destination;
 mod diagnose;
 mod duration;
-pub mod endpoints;
-pub mod exit;
-#[cfg(feature = "fuzzing")]
-#[doc(hidden)]
-pub mod fuzzing;
-pub mod global;
-pub mod human;
+mod endpoints;
+mod exit;
+mod global;
+mod human;
 mod input;
+#[cfg(feature = "internals")]
+pub mod internals;
 mod key_spelling;
 mod listing;
-pub mod names;
-pub mod output;
+mod names;
+mod output;
 mod platform;
-pub mod policies;
+mod policies;
 mod progress;
 mod recovery;
 mod retention;
 mod signals;
 mod top;
-pub mod views;
+mod views;
 mod wait;
 
 use std::process::ExitCode;

@@ -1,4 +1,4 @@
-//! The `quorate` binary. All logic is in the library, where tests can reach it.
+//! The `quorate` binary. All logic is in the library.
 
 use std::process::ExitCode;
 

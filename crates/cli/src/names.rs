@@ -12,7 +12,7 @@ use crate::views::cluster::{NodeView, StatusView};
 
 /// A reference to a node: `n3`, `3` or `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NodeName {
+pub(crate) enum NodeName {
     /// The node's ID.
     Number(u64),
     /// The node's address.
@@ -22,11 +22,6 @@ pub enum NodeName {
 impl FromStr for NodeName {
     type Err = String;
 
-    /// ```
-    /// use quorate_cli::names::NodeName;
-    /// assert_eq!("n3".parse(), Ok(NodeName::Number(3)));
-    /// assert_eq!("n3:7600".parse(), Ok(NodeName::Address("n3:7600".into())));
-    /// ```
     fn from_str(text: &str) -> Result<Self, String> {
         match numbered(text, 'n').and_then(|digits| digits.parse().ok()) {
             Some(number) => Ok(NodeName::Number(number)),
@@ -107,6 +102,7 @@ mod tests {
     fn node_name_parses_as_id_or_address() {
         let parsed = |text: &str| text.parse::<NodeName>();
         assert_eq!([parsed("n3"), parsed("3")], [Ok(NodeName::Number(3)), Ok(NodeName::Number(3))]);
+        assert_eq!(parsed("n3:7600"), Ok(NodeName::Address("n3:7600".into())));
         assert_eq!(parsed("http://n3:7600/"), Ok(NodeName::Address("n3:7600".into())));
         for bad in ["", "n", "n0", "0", "-1", "+1", "s3", "n3x", "a", "99999999999999999999"] {
             assert_eq!(parsed(bad), Err("must be a node ID such as n3, or a host:port address".into()), "{bad:?}");

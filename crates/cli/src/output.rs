@@ -14,7 +14,7 @@ use crate::exit::Failure;
 
 /// The format of the data on standard output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Format {
+pub(crate) enum Format {
     /// Human-readable text.
     #[default]
     Table,
@@ -27,7 +27,7 @@ pub enum Format {
 }
 
 /// The output of a command, which can be rendered as text or serialized as JSON.
-pub trait View: Serialize {
+pub(crate) trait View: Serialize {
     /// Renders the human-readable form. The text ends with a newline unless it is empty.
     fn table(&self) -> String;
 }
@@ -36,7 +36,7 @@ pub trait View: Serialize {
 ///
 /// # Errors
 /// Fails if the output cannot be written or `format` is for listings only. A closed pipe is not an error.
-pub fn show(format: Format, view: &impl View) -> Result<(), Failure> {
+pub(crate) fn show(format: Format, view: &impl View) -> Result<(), Failure> {
     match format {
         Format::Table => print(&escape::lines(&view.table())),
         Format::Json => {
@@ -62,7 +62,7 @@ pub(crate) fn unsupported(format: Format) -> Failure {
 ///
 /// # Errors
 /// Fails if the output cannot be written. A closed pipe is not an error.
-pub fn print(text: &str) -> Result<(), Failure> {
+pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
@@ -73,12 +73,12 @@ pub fn print(text: &str) -> Result<(), Failure> {
 }
 
 /// Writes an escaped line to standard error, ignoring write errors.
-pub fn note(line: &str) {
+pub(crate) fn note(line: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{}", escape::line(line));
 }
 
 /// Renders a borderless table. The columns named in `right` are right-aligned.
-pub fn columns<const N: usize>(header: [&str; N], right: &[&str], rows: Vec<[String; N]>) -> String {
+pub(crate) fn columns<const N: usize>(header: [&str; N], right: &[&str], rows: Vec<[String; N]>) -> String {
     table(&header, right, rows)
 }
 

@@ -14,13 +14,8 @@ use crate::human::count;
 const SMALLEST_SLICE: u64 = 4;
 
 /// An error from reading or parsing a policy file.
-///
-/// ```
-/// let error = quorate_cli::policies::read_file("/nowhere/policies.toml".as_ref()).unwrap_err();
-/// assert!(error.to_string().starts_with("/nowhere/policies.toml cannot be read: "));
-/// ```
 #[derive(Debug, thiserror::Error)]
-pub enum PolicyFileError {
+pub(crate) enum PolicyFileError {
     /// The file could not be read.
     #[error("{name} cannot be read: {source}")]
     Read {
@@ -41,7 +36,7 @@ pub enum PolicyFileError {
 }
 
 /// Returns the file's display name: its path, or "standard input" for `-`.
-pub fn name(file: &Path) -> String {
+pub(crate) fn name(file: &Path) -> String {
     if file.as_os_str() == "-" { "standard input".into() } else { file.display().to_string() }
 }
 
@@ -49,7 +44,7 @@ pub fn name(file: &Path) -> String {
 ///
 /// # Errors
 /// Fails if the file is unreadable, too large or invalid. Parse errors include their line numbers.
-pub fn read_file(file: &Path) -> Result<PolicyFile, PolicyFileError> {
+pub(crate) fn read_file(file: &Path) -> Result<PolicyFile, PolicyFileError> {
     // Escape the name so that it cannot break an error message across lines.
     let name = escape::line(&name(file)).into_owned();
     let bytes = match bytes(file) {

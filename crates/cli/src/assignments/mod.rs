@@ -35,8 +35,7 @@ pub(crate) const ARRAY: &str = "members";
 
 /// The options that say how to read a file of assignments.
 #[derive(Debug, Default, clap::Args)]
-#[non_exhaustive]
-pub struct Layout {
+pub(crate) struct Layout {
     /// Column that holds the key [default: key]
     #[arg(long, value_name = "COLUMN")]
     key: Option<String>,

@@ -10,45 +10,18 @@ use crate::assignments::FileError;
 use crate::policies::PolicyFileError;
 
 /// An error that stopped a backtest.
-///
-/// ```
-/// use quorate_cli::backtest::BacktestError;
-/// let error = BacktestError::Trace { file: "trace.jsonl".into(), line: 3, message: "invalid JSON".into() };
-/// assert_eq!(error.to_string(), "trace.jsonl:3: invalid JSON");
-/// ```
-#[derive(Debug, thiserror::Error)]
-pub enum BacktestError {
-    /// The trace file could not be read.
-    #[error("{} cannot be read: {source}", escape::line(&file.to_string_lossy()))]
-    Read {
-        /// The path of the trace.
-        file: PathBuf,
-        /// The underlying I/O error.
-        source: io::Error,
-    },
-    /// The policy file is unreadable or invalid.
-    #[error(transparent)]
-    Policies(#[from] PolicyFileError),
-    /// A line of the trace is invalid, or the shard rejected its event.
-    #[error("{}:{line}: {message}", escape::line(&file.to_string_lossy()))]
-    Trace {
-        /// The path of the trace.
-        file: PathBuf,
-        /// The line number, starting at 1.
-        line: usize,
-        /// A description of the problem and of the valid values.
-        message: String,
-    },
-    /// The results could not be written.
-    #[error("cannot write the backtest results: {0}")]
-    Write(#[source] io::Error),
-}
-
-/// Any error of the command: a [`BacktestError`], or one that only its further options can cause.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RunError {
+    /// The trace could not be read.
+    #[error("{} cannot be read: {source}", escape::line(file))]
+    Read { file: String, source: io::Error },
     #[error(transparent)]
-    Backtest(#[from] BacktestError),
+    Policies(#[from] PolicyFileError),
+    /// A line of the trace or of the policy file is invalid, or the shard rejected it. `message` is already escaped.
+    #[error("{}:{line}: {message}", escape::line(file))]
+    Line { file: String, line: usize, message: String },
+    #[error("cannot write the backtest results: {0}")]
+    Write(#[source] io::Error),
     #[error(transparent)]
     Spool(#[from] SpoolError),
     #[error(transparent)]
@@ -64,19 +37,4 @@ pub(crate) enum RunError {
     UnknownPolicy(String),
     #[error("cannot write the report {}: {source}", escape::line(&file.to_string_lossy()))]
     Report { file: PathBuf, source: io::Error },
-}
-
-impl RunError {
-    pub(super) fn write(error: io::Error) -> RunError {
-        BacktestError::Write(error).into()
-    }
-}
-
-impl From<RunError> for BacktestError {
-    fn from(error: RunError) -> Self {
-        match error {
-            RunError::Backtest(error) => error,
-            other => BacktestError::Write(io::Error::other(other)),
-        }
-    }
 }

@@ -76,7 +76,7 @@ pub(super) fn run(
             tally.add(policy, request.key, request.order, verdict)?;
             if let Some(out) = &mut out {
                 let line = jsonl::request(&policies[policy].name, &request, decision.as_ref());
-                line.map_err(Into::into).and_then(|line| writeln!(out, "{line}")).map_err(RunError::write)?;
+                line.map_err(Into::into).and_then(|line| writeln!(out, "{line}")).map_err(RunError::Write)?;
             }
         }
     }

@@ -7,9 +7,8 @@
 mod caps;
 mod denials;
 mod error;
-#[cfg(feature = "fuzzing")]
-#[doc(hidden)]
-pub mod fuzzing;
+#[cfg(feature = "internals")]
+pub(crate) mod fuzzing;
 mod jsonl;
 mod ledger;
 mod lines;
@@ -24,7 +23,7 @@ mod sort;
 mod spool;
 mod summary;
 mod timeline;
-pub mod trace;
+mod trace;
 mod trace_run;
 
 use std::collections::BTreeSet;
@@ -34,73 +33,15 @@ use std::path::PathBuf;
 use quorate_core::Stamp;
 use quorate_core::policy::file::PolicyFile;
 
-pub use self::error::BacktestError;
 pub(crate) use self::error::RunError;
 use self::progress::Progress;
 use self::replay::Replay;
 use self::report::ReportFile;
 use crate::assignments::{self, Layout};
-use crate::output::{Format, note};
-use crate::policies::{self, PolicyFileError};
+use crate::output::Format;
+use crate::policies;
 
-/// The input files and output format of a backtest.
-///
-/// ```
-/// use quorate_cli::{backtest::BacktestArgs, output::Format};
-/// let args = BacktestArgs { policies: "policies.toml".into(), trace: "trace.jsonl".into(), output: Format::Table };
-/// assert_eq!(args.output, Format::Table);
-/// ```
-#[derive(Clone, Debug)]
-pub struct BacktestArgs {
-    /// The policy file that is in effect at the start of the trace.
-    pub policies: PathBuf,
-    /// The trace file, with one JSON event per line.
-    pub trace: PathBuf,
-    /// The output format. [`Format::Jsonl`] prints each event's result; the others print a summary per policy.
-    pub output: Format,
-}
-
-/// Replays the trace and writes the results to `out` in the requested format. Warnings, such as about lines that are
-/// out of order, go to standard error.
-///
-/// # Errors
-/// Fails if a file cannot be read, or at the first invalid line. With [`Format::Jsonl`], the results of the earlier
-/// lines have been written by then.
-///
-/// ```
-/// use quorate_cli::backtest::{self, BacktestArgs};
-/// use quorate_cli::output::Format;
-/// let folder = std::env::temp_dir().join(format!("quorate-backtest-{}", std::process::id()));
-/// std::fs::create_dir_all(&folder)?;
-/// let (policies, trace) = (folder.join("policies.toml"), folder.join("trace.jsonl"));
-/// std::fs::write(&policies, "[[policy]]\nname = \"p\"\nalgorithm = \"fixed_window\"\nlimit = 1\nwindow = \"1s\"\n")?;
-/// std::fs::write(&trace, "{\"at_us\": 0, \"policy\": \"p\", \"key\": \"k\"}\n")?;
-/// let mut out = Vec::new();
-/// backtest::run(&BacktestArgs { policies, trace, output: Format::Jsonl }, &mut out)?;
-/// let answer = r#"{"policy":"p","key":"k","allowed":true,"limit":1,"remaining":0,"used":1,"reset_after_us":1000000}"#;
-/// assert_eq!(String::from_utf8(out)?.trim_end(), answer);
-/// # std::fs::remove_dir_all(folder)?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
-pub fn run(args: &BacktestArgs, out: &mut impl Write) -> Result<(), BacktestError> {
-    for warning in run_with_warnings(args, out)? {
-        note(&format!("quorate: warning: {warning}"));
-    }
-    Ok(())
-}
-
-/// Like [`run`], but returns the warnings instead of printing them.
-///
-/// # Errors
-/// Fails in the same cases as [`run`].
-pub fn run_with_warnings(args: &BacktestArgs, out: &mut impl Write) -> Result<Vec<String>, BacktestError> {
-    let BacktestArgs { policies, trace, output } = args.clone();
-    let job =
-        Job { policies, input: Input::Trace(trace), output, assignments: None, report: None, shows_progress: false };
-    Ok(job.run(out)?.warnings)
-}
-
-/// A backtest with all the options of the command.
+/// The inputs and options of a backtest.
 #[derive(Debug)]
 pub(crate) struct Job {
     pub(crate) policies: PathBuf,
@@ -153,7 +94,7 @@ impl Job {
             }
         };
         progress.clear();
-        out.flush().map_err(RunError::write)?;
+        out.flush().map_err(RunError::Write)?;
         let mut results = results?;
         results.warnings.extend(assignment_warnings);
         if let Some(report) = report {
@@ -166,17 +107,16 @@ impl Job {
             Format::Table | Format::Csv => results.write_table(&mut out),
             Format::Json => results.write_json(&mut out),
         };
-        written.and_then(|()| out.flush()).map_err(RunError::write)?;
+        written.and_then(|()| out.flush()).map_err(RunError::Write)?;
         let needs_notes = self.output != Format::Table && matches!(self.input, Input::Logs { .. });
         Ok(Messages { notes: if needs_notes { results.notes() } else { Vec::new() }, warnings: results.warnings })
     }
 
     /// Returns the policies, with their plans and overrides.
     fn read_policies(&self) -> Result<PolicyFile, RunError> {
-        let mut file = policies::read_file(&self.policies).map_err(BacktestError::from)?;
+        let mut file = policies::read_file(&self.policies)?;
         let name = policies::name(&self.policies);
-        file.defs =
-            file.merged_with(&[], &name).map_err(|found| BacktestError::from(PolicyFileError::Mistakes(found)))?;
+        file.defs = policies::merged(&file, &[], &name)?;
         Ok(file)
     }
 
@@ -215,8 +155,8 @@ impl Job {
         Ok(file.warnings)
     }
 
-    fn install(&self, file: &PolicyFile) -> Result<Replay, BacktestError> {
-        let rejected = |line, message| BacktestError::Trace { file: self.policies.clone(), line, message };
+    fn install(&self, file: &PolicyFile) -> Result<Replay, RunError> {
+        let rejected = |line, message| RunError::Line { file: policies::name(&self.policies), line, message };
         let mut replay = Replay::new(file.defs.clone()).map_err(|error| rejected(1, error.to_string()))?;
         for spec in &file.overrides {
             replay.set_override(Stamp(0), spec).map_err(|error| rejected(spec.line, error.to_string()))?;

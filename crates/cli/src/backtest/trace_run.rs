@@ -4,11 +4,11 @@
 //! A check above a policy's `max_cost` is valid input, and is counted as refused.
 
 use std::io::{BufReader, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use quorate_core::{AlgorithmDef, Mode, PlanChange, PolicyDef, Stamp};
 
-use super::error::{BacktestError, RunError};
+use super::error::RunError;
 use super::jsonl;
 use super::ledger::{Entry, Ledger};
 use super::lines::{LineError, Lines};
@@ -36,9 +36,9 @@ pub(super) fn run(
     progress: &mut Progress,
 ) -> Result<Results, RunError> {
     let name = policies::name(path);
-    let invalid = |line: usize, message| BacktestError::Trace { file: PathBuf::from(&name), line: line + 1, message };
+    let invalid = |line: usize, message| RunError::Line { file: name.clone(), line: line + 1, message };
     let unreadable = |line, error| match error {
-        LineError::Io(source) => BacktestError::Read { file: PathBuf::from(&name), source },
+        LineError::Io(source) => RunError::Read { file: name.clone(), source },
         other => invalid(line, other.to_string()),
     };
     let source = Source::open(path).map_err(|error| unreadable(0, error.into()))?;
@@ -65,11 +65,11 @@ pub(super) fn run(
         advice = "";
         timeline.add(line + 1, event.at);
         let answer = run.step(line, event).map_err(|error| match error {
-            StepError::Invalid(message) => RunError::from(invalid(line, message)),
+            StepError::Invalid(message) => invalid(line, message),
             StepError::Spool(error) => error.into(),
         })?;
         if let Some(out) = &mut out {
-            writeln!(out, "{answer}").map_err(RunError::write)?;
+            writeln!(out, "{answer}").map_err(RunError::Write)?;
         }
     }
     let policies = run.replay.policies().to_vec();

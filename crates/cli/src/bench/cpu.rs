@@ -7,13 +7,13 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::platform;
 
 /// Returns the user and system CPU time of all threads of this process.
-pub fn own() -> Duration {
+pub(crate) fn own() -> Duration {
     let used = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(used.tv_sec.unsigned_abs(), used.tv_nsec.unsigned_abs() as u32)
 }
 
 /// Returns the CPU time of the local process `pid`, or `None` if there is no such process.
-pub fn of(pid: u32) -> Option<Duration> {
+pub(crate) fn of(pid: u32) -> Option<Duration> {
     platform::cpu_time(pid)
 }
 

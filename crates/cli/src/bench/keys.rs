@@ -7,7 +7,7 @@ use rand_distr::{Distribution as _, Zipf};
 
 /// The distribution of checks over keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Distribution {
+pub(crate) enum Distribution {
     /// Every key is equally likely.
     Uniform,
     /// A few keys get most checks: key n is checked n^-s times as often as key 1, where s is the skew.
@@ -16,7 +16,7 @@ pub enum Distribution {
 
 /// A random key generator. The same seed produces the same sequence.
 #[derive(Debug)]
-pub struct Keys {
+pub(crate) struct Keys {
     prefix: String,
     keys: u64,
     zipf: Option<Zipf<f64>>,
@@ -26,7 +26,7 @@ pub struct Keys {
 impl Keys {
     /// Creates a generator of the keys `{prefix}1` to `{prefix}{keys}`. A `keys` of 0 is treated as 1. `skew` must be
     /// positive and finite.
-    pub fn new(prefix: &str, keys: u64, distribution: Distribution, skew: f64, seed: u64) -> Keys {
+    pub(crate) fn new(prefix: &str, keys: u64, distribution: Distribution, skew: f64, seed: u64) -> Keys {
         let keys = keys.max(1);
         let zipf = match distribution {
             Distribution::Uniform => None,
@@ -36,7 +36,7 @@ impl Keys {
     }
 
     /// Returns the next random key.
-    pub fn draw(&mut self) -> String {
+    pub(crate) fn draw(&mut self) -> String {
         let number = match &self.zipf {
             None => self.random.random_range(1..=self.keys),
             Some(zipf) => (zipf.sample(&mut self.random) as u64).clamp(1, self.keys),

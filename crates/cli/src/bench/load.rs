@@ -13,31 +13,31 @@ use crate::bench::stop::Stop;
 use crate::bench::tally::{self, Tallies};
 
 /// The system under test: a cluster, or a stub in tests.
-pub trait Checker: Clone + Send + Sync + 'static {
+pub(crate) trait Checker: Clone + Send + Sync + 'static {
     /// Sends one check per key and returns one result per key.
     fn ask(&self, keys: Vec<String>) -> impl Future<Output = Vec<tally::Result>> + Send;
 }
 
 /// The shape of the load and the conditions that end the run.
 #[derive(Clone, Debug)]
-pub struct Workload {
+pub(crate) struct Workload {
     /// Number of concurrent callers; at least 1.
-    pub callers: usize,
+    pub(crate) callers: usize,
     /// Number of checks per call; at least 1.
-    pub batch: usize,
+    pub(crate) batch: usize,
     /// Checks per second across all callers, or `None` for as fast as possible.
-    pub rate: Option<u64>,
+    pub(crate) rate: Option<u64>,
     /// Maximum length of the run.
-    pub duration: Option<Duration>,
+    pub(crate) duration: Option<Duration>,
     /// Maximum number of checks across all callers.
-    pub checks: Option<u64>,
+    pub(crate) checks: Option<u64>,
 }
 
 /// The state that all callers of a run share.
 #[derive(Debug, Default)]
-pub struct Run {
+pub(crate) struct Run {
     /// The results so far.
-    pub tallies: Tallies,
+    pub(crate) tallies: Tallies,
     stop: Stop,
     /// Number of checks that callers have claimed from [`Workload::checks`].
     claimed: AtomicU64,
@@ -45,7 +45,7 @@ pub struct Run {
 
 impl Run {
     /// Stops the run. A caller finishes its call in flight; a caller waiting for its next scheduled call ends at once.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.stop.set();
     }
 
@@ -58,7 +58,7 @@ impl Run {
 }
 
 /// Runs all callers to completion and returns the elapsed time. `keys` creates each caller's key generator.
-pub async fn run(run: &Arc<Run>, plan: &Workload, ask: impl Checker, keys: impl Fn(usize) -> Keys) -> Duration {
+pub(crate) async fn run(run: &Arc<Run>, plan: &Workload, ask: impl Checker, keys: impl Fn(usize) -> Keys) -> Duration {
     run_on(run, plan, &[ask], keys).await
 }
 

@@ -5,9 +5,9 @@
 //! is also blamed for the checks that it delayed. This module reads tokio's clock, since measuring time is its job; its
 //! randomness is seeded.
 
-pub mod cpu;
-pub mod keys;
-pub mod load;
+pub(crate) mod cpu;
+pub(crate) mod keys;
+pub(crate) mod load;
 mod stop;
-pub mod tally;
-pub mod url;
+pub(crate) mod tally;
+pub(crate) mod url;

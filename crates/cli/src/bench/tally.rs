@@ -11,20 +11,20 @@ const MAX_LATENCY_NS: u64 = 600_000_000_000;
 
 /// Result counts and latencies of one run.
 #[derive(Debug)]
-pub struct Tally {
+pub(crate) struct Tally {
     /// Checks that were allowed.
-    pub granted: u64,
+    pub(crate) granted: u64,
     /// Checks that were denied.
-    pub denied: u64,
+    pub(crate) denied: u64,
     /// Checks that failed without a decision, by error kind.
-    pub failures: BTreeMap<&'static str, u64>,
+    pub(crate) failures: BTreeMap<&'static str, u64>,
     /// Latency of each decided check, in nanoseconds.
-    pub latency: Histogram<u64>,
+    pub(crate) latency: Histogram<u64>,
 }
 
 /// The result of one check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Result {
+pub(crate) enum Result {
     /// The check was allowed.
     Granted,
     /// The check was denied.
@@ -46,7 +46,7 @@ impl Default for Tally {
 
 impl Tally {
     /// Records one check. The latency of a failed check is not recorded.
-    pub fn add(&mut self, result: Result, took: Duration) {
+    pub(crate) fn add(&mut self, result: Result, took: Duration) {
         match result {
             Result::Granted => self.granted += 1,
             Result::Denied => self.denied += 1,
@@ -58,12 +58,12 @@ impl Tally {
     }
 
     /// Returns the number of checks that failed without a decision.
-    pub fn failed(&self) -> u64 {
+    pub(crate) fn failed(&self) -> u64 {
         self.failures.values().sum()
     }
 
     /// Returns the number of checks that were allowed or denied.
-    pub fn decided(&self) -> u64 {
+    pub(crate) fn decided(&self) -> u64 {
         self.granted + self.denied
     }
 
@@ -79,22 +79,22 @@ impl Tally {
 
 /// A [`Tally`] shared by many callers. It is striped so that callers on different threads rarely contend for a lock.
 #[derive(Debug, Default)]
-pub struct Tallies([Mutex<Tally>; 8]);
+pub(crate) struct Tallies([Mutex<Tally>; 8]);
 
 impl Tallies {
     /// Records one check in the stripe of `caller`.
-    pub fn add(&self, caller: usize, result: Result, took: Duration) {
+    pub(crate) fn add(&self, caller: usize, result: Result, took: Duration) {
         locked(&self.0[caller % self.0.len()]).add(result, took);
     }
 
     /// Returns the numbers of decided and of failed checks so far.
-    pub fn so_far(&self) -> (u64, u64) {
+    pub(crate) fn so_far(&self) -> (u64, u64) {
         let stripes = self.0.iter().map(locked);
         stripes.fold((0, 0), |(decided, failed), stripe| (decided + stripe.decided(), failed + stripe.failed()))
     }
 
     /// Returns the sum of all stripes.
-    pub fn total(&self) -> Tally {
+    pub(crate) fn total(&self) -> Tally {
         let mut total = Tally::default();
         self.0.iter().for_each(|stripe| total.merge(&locked(stripe)));
         total

@@ -4,7 +4,7 @@
 //! cluster ─► row ─► kept files ─► read ─► ledger: the latest row of each thing, and each key's sums
 //! ```
 
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "internals")]
 pub(crate) mod fuzzing;
 mod ledger;
 mod read;

@@ -14,17 +14,16 @@ use crate::views::keys::{block_warning, debt_warning, takes_caller_limit, units_
 
 /// Arguments of `adjust`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 #[command(after_help = "The limit is not checked: a key that ends up beyond it is denied until it has recovered. \
                         Leaky buckets and concurrency limits cannot be adjusted.")]
-pub struct AdjustArgs {
+pub(crate) struct AdjustArgs {
     /// Name of the policy
-    pub policy: String,
+    pub(crate) policy: String,
     /// Key whose usage to change
-    pub key: String,
+    pub(crate) key: String,
     /// Units to record as used, such as 500, or to give back, such as -500
     #[arg(value_parser = parse_units, allow_hyphen_values = true)]
-    pub units: i64,
+    pub(crate) units: i64,
     #[command(flatten)]
     request: RequestArgs,
 }
@@ -45,7 +44,7 @@ pub(super) fn parse_units(text: &str) -> Result<i64, ArgumentError> {
 ///
 /// # Errors
 /// Fails if the key was not adjusted, or if the outcome is unknown.
-pub async fn run(global: &Global, args: AdjustArgs) -> Outcome {
+pub(crate) async fn run(global: &Global, args: AdjustArgs) -> Outcome {
     let AdjustArgs { policy, key, units, request } = args;
     let key = Box::pin(connect::counted_key(global, Some(&policy), key)).await;
     let before = if units < 0 { connect::key_report(global, &policy, &key).await } else { None };

@@ -15,7 +15,7 @@ use crate::{connect, duration};
 
 /// Arguments of `audit`.
 #[derive(Debug, Args)]
-pub struct AuditArgs {
+pub(crate) struct AuditArgs {
     /// Show at most this many entries, the newest first [default: all]
     #[arg(long, value_name = "COUNT", value_parser = whole_in(1..=u32::MAX))]
     limit: Option<u32>,
@@ -37,7 +37,7 @@ pub struct AuditArgs {
 ///
 /// # Errors
 /// Fails if the cluster is unreachable or rejects the request.
-pub async fn run(global: &Global, args: AuditArgs) -> Outcome {
+pub(crate) async fn run(global: &Global, args: AuditArgs) -> Outcome {
     let mut query = AuditQuery::default();
     (query.limit, query.max_age, query.action, query.principal) = (args.limit, args.since, args.action, args.principal);
     let has_key = args.key.is_some();

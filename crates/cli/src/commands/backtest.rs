@@ -11,7 +11,7 @@ use regex::Regex;
 use crate::argument_error::ArgumentError;
 use crate::assignments::{self, BacktestLayout};
 use crate::backtest::log::{Condition, Selection};
-use crate::backtest::{BacktestError, Input, Job, RunError};
+use crate::backtest::{Input, Job, RunError};
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::input::date_order::DateOrder;
@@ -72,7 +72,7 @@ applied policies can be up to 4000000000000, the bound for exact arithmetic; a c
 quarter of that. Refunding a charge a second time has no effect and reports false.
 
 Prints a summary per policy. With --output jsonl, prints the result of every request or event instead."#)]
-pub struct BacktestArgs {
+pub(crate) struct BacktestArgs {
     /// Policy file to test
     #[arg(long, value_name = "FILE")]
     policies: PathBuf,
@@ -137,7 +137,7 @@ pub struct BacktestArgs {
 ///
 /// # Errors
 /// Fails if a file is unreadable, invalid or ambiguous.
-pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
+pub(crate) fn run(global: &Global, args: BacktestArgs) -> Outcome {
     check_paths(&args)?;
     let proxies = proxies(&args)?;
     let (conditions, row_conditions) = conditions(&args)?;
@@ -183,7 +183,7 @@ pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
             messages.warnings.iter().for_each(|line| note(&format!("quorate: warning: {line}")));
             Ok(Code::Ok)
         }
-        Err(RunError::Backtest(BacktestError::Write(error))) if error.kind() == ErrorKind::BrokenPipe => Ok(Code::Ok),
+        Err(RunError::Write(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(Code::Ok),
         Err(error @ RunError::UnknownPolicy(_)) => Err(Failure::new(Code::NotFound, error)),
         Err(error) => Err(Failure::failed(error)),
     }

@@ -30,7 +30,7 @@ use crate::views::bench_url::BenchUrlView;
     after_help = "Ctrl-C stops the run and prints the report. Exits 0 if at least one check was allowed or denied; \
                   otherwise exits with the code of the last failure."
 )]
-pub struct BenchArgs {
+pub(crate) struct BenchArgs {
     /// Policy to check
     #[arg(long, required_unless_present = "url", conflicts_with = "url")]
     policy: Option<String>,
@@ -148,7 +148,7 @@ impl BenchArgs {
 ///
 /// # Errors
 /// Fails if the arguments are invalid, or if no request got a decision or response.
-pub fn run(global: &Global, args: BenchArgs) -> Outcome {
+pub(crate) fn run(global: &Global, args: BenchArgs) -> Outcome {
     let mut builder = match args.threads {
         1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),

@@ -15,12 +15,11 @@ use crate::{connect, duration};
 
 /// Arguments of `block`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 #[command(
     after_help = "A longer block that is in force stays. `quorate unblock` lifts a block. For more than an hour, \
                         this needs the operator role."
 )]
-pub struct BlockArgs {
+pub(crate) struct BlockArgs {
     /// Name of the policy
     pub(super) policy: String,
     /// Key to block

@@ -18,8 +18,7 @@ use crate::views::cert::{CertificateView, CertificatesView};
 
 /// The subcommands of `quorate cert`.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
-pub enum CertCommand {
+pub(crate) enum CertCommand {
     /// Create a CA and an admin's certificate: ca.crt, ca.key, admin.crt and admin.key
     Init {
         /// Directory to create them in
@@ -57,7 +56,6 @@ pub enum CertCommand {
         files: Vec<PathBuf>,
     },
     /// Make all nodes refuse a certificate, for good; its connections end within five seconds
-    #[non_exhaustive]
     Revoke {
         /// PEM file, name of a certificate in --dir, or fingerprint from `cert inspect`
         #[arg(value_name = "CERTIFICATE")]
@@ -72,7 +70,6 @@ pub enum CertCommand {
     /// List the revoked certificates
     Revoked,
     /// Issue a gateway's certificate, which only serves and gives no access to the cluster: NAME.crt and NAME.key
-    #[non_exhaustive]
     Server {
         /// The options that all certificates share.
         #[command(flatten)]
@@ -92,7 +89,7 @@ impl CertCommand {
 
 /// The arguments of the commands that issue one certificate.
 #[derive(Debug, Args)]
-pub struct IssueArgs {
+pub(crate) struct IssueArgs {
     /// Name in the certificate, and of its files
     name: String,
     /// Directory that holds ca.crt and ca.key
@@ -128,7 +125,7 @@ fn parse_lifetime(text: &str) -> Result<Duration, ArgumentError> {
 /// # Errors
 /// Fails if an argument is invalid, a file exists already, a file cannot be read or written, or the cluster
 /// rejects a revocation.
-pub fn run(global: &Global, command: CertCommand) -> Outcome {
+pub(crate) fn run(global: &Global, command: CertCommand) -> Outcome {
     let files = match command {
         CertCommand::Init { dir, valid_for } => {
             issue::init_valid_for(&dir, valid_for).map_err(Failure::failed)?;

@@ -16,23 +16,23 @@ use crate::output::show;
 
 /// Arguments of `check` and `peek`.
 #[derive(Debug)]
-pub struct CheckArgs {
+pub(crate) struct CheckArgs {
     /// The name of the first limit's policy.
-    pub policy: String,
+    pub(crate) policy: String,
     /// The first limit's key.
-    pub key: String,
+    pub(crate) key: String,
     /// The first limit's cost.
-    pub cost: u64,
+    pub(crate) cost: u64,
     /// The size of the first limit, if the caller brings it.
-    pub caller_limit: Option<u64>,
+    pub(crate) caller_limit: Option<u64>,
     /// The further limits: those of `--also`, then those of `--limit`.
-    pub also: Vec<LimitArg>,
+    pub(crate) also: Vec<LimitArg>,
     /// The longest acceptable delay under a leaky bucket.
-    pub max_delay: Option<Micros>,
+    pub(crate) max_delay: Option<Micros>,
     /// The first limit's floor.
-    pub leave: Option<Floor>,
+    pub(crate) leave: Option<Floor>,
     /// The request ID, which a peek must not have.
-    pub request: RequestArgs,
+    pub(crate) request: RequestArgs,
 }
 
 /// The command line from which [`CheckArgs`] is built.
@@ -128,13 +128,13 @@ pub(super) fn ambiguous_limits(matches: &ArgMatches) -> Vec<String> {
 
 /// A limit given as `POLICY=KEY[:COST]`. Digits after the last colon are the cost; anything else is part of the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LimitArg {
+pub(crate) struct LimitArg {
     /// The policy's name.
-    pub policy: String,
+    pub(crate) policy: String,
     /// The key.
-    pub key: String,
+    pub(crate) key: String,
     /// The cost to charge.
-    pub cost: u64,
+    pub(crate) cost: u64,
 }
 
 impl FromStr for LimitArg {
@@ -159,7 +159,7 @@ impl FromStr for LimitArg {
 ///
 /// # Errors
 /// Fails if the arguments are invalid or the cluster returns no decision.
-pub async fn run(global: &Global, args: CheckArgs, peek: bool) -> Outcome {
+pub(crate) async fn run(global: &Global, args: CheckArgs, peek: bool) -> Outcome {
     let id = args.request.into_id();
     if peek && id.is_some() {
         return Err(Failure::usage("a peek charges nothing, so it takes no --request-id"));

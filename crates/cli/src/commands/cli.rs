@@ -19,13 +19,13 @@ use crate::output::{Format, note};
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, about, after_help = exit::HELP, max_term_width = 110)]
 #[command(propagate_version = false, subcommand_required = true, arg_required_else_help = true)]
-pub struct Cli {
+pub(crate) struct Cli {
     /// Options that every command accepts.
     #[command(flatten)]
-    pub global: Global,
+    pub(crate) global: Global,
     /// The subcommand to run.
     #[command(subcommand)]
-    pub command: Command,
+    pub(crate) command: Command,
 }
 
 /// The subcommands of `cluster` that also work without that word.
@@ -40,7 +40,7 @@ impl Cli {
     ///
     /// # Errors
     /// Returns clap's error if the arguments are invalid, or if they request help or the version.
-    pub fn read() -> Result<Cli, clap::Error> {
+    pub(crate) fn read() -> Result<Cli, clap::Error> {
         Cli::read_from(std::env::args_os())
     }
 
@@ -104,7 +104,7 @@ fn add_synonyms(mut command: clap::Command) -> clap::Command {
 
 /// The subcommands of `quorate`.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Check a rate limit, and charge it if the request is allowed
     #[command(display_order = 1)]
     Check(check::CheckArgs),

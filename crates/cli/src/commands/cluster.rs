@@ -26,7 +26,7 @@ use crate::{connect, human};
 
 /// The subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
-pub enum ClusterCommand {
+pub(crate) enum ClusterCommand {
     /// Create a cluster from new nodes; safe to rerun if interrupted
     Init(InitArgs),
     /// Show all nodes and shards; exits 9 if the cluster is unhealthy
@@ -47,7 +47,7 @@ pub enum ClusterCommand {
 
 /// Arguments of `cluster init`.
 #[derive(Debug, Args)]
-pub struct InitArgs {
+pub(crate) struct InitArgs {
     /// All nodes, as host:port,host:port, using the addresses at which they reach each other
     ///
     /// The request is sent to one of these nodes, unless --endpoints is given.
@@ -75,7 +75,7 @@ fn replicas(text: &str) -> Result<u32, ArgumentError> {
 
 /// Arguments of `cluster health`.
 #[derive(Debug, Args)]
-pub struct HealthArgs {
+pub(crate) struct HealthArgs {
     /// Also send a zero-cost check to every shard and report its latency
     #[arg(long)]
     probe: bool,
@@ -89,7 +89,7 @@ pub struct HealthArgs {
 
 /// Arguments of `cluster transfer-leader`.
 #[derive(Debug, Args)]
-pub struct TransferLeaderArgs {
+pub(crate) struct TransferLeaderArgs {
     /// Shard number, or `control` for the control group
     #[arg(long, value_name = "SHARD", value_parser = group)]
     shard: ShardId,
@@ -100,14 +100,14 @@ pub struct TransferLeaderArgs {
 
 /// Arguments of `cluster upgrade`.
 #[derive(Debug, Args)]
-pub struct UpgradeArgs {
+pub(crate) struct UpgradeArgs {
     #[command(flatten)]
     consent: Consent,
 }
 
 /// Arguments of `cluster advance-time`.
 #[derive(Debug, Args)]
-pub struct AdvanceTimeArgs {
+pub(crate) struct AdvanceTimeArgs {
     #[command(flatten)]
     consent: Consent,
 }
@@ -116,7 +116,7 @@ pub struct AdvanceTimeArgs {
 ///
 /// # Errors
 /// Fails if the arguments are invalid, or if the cluster is unreachable or rejects the request.
-pub async fn run(global: &Global, command: ClusterCommand) -> Outcome {
+pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
     match command {
         ClusterCommand::Init(args) => init(global, args).await,
         ClusterCommand::Status => status(global).await,

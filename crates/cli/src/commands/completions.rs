@@ -10,7 +10,7 @@ use crate::output::print;
 /// Arguments of `completions`.
 #[derive(Debug, Args)]
 #[command(after_help = "For bash: quorate completions bash > ~/.local/share/bash-completion/completions/quorate")]
-pub struct CompletionsArgs {
+pub(crate) struct CompletionsArgs {
     /// Shell to generate the script for
     #[arg(ignore_case = true)]
     shell: Shell,
@@ -20,7 +20,7 @@ pub struct CompletionsArgs {
 ///
 /// # Errors
 /// Fails if standard output cannot be written.
-pub fn run(args: CompletionsArgs) -> Outcome {
+pub(crate) fn run(args: CompletionsArgs) -> Outcome {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::definition(), "quorate", &mut script);
     print(&String::from_utf8_lossy(&script))?;

@@ -16,8 +16,7 @@ use crate::views::context::{ContextView, ContextsView};
 
 /// The subcommands of `quorate context`.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
-pub enum ContextCommand {
+pub(crate) enum ContextCommand {
     /// Create or change a context from --endpoints and the credential flags
     Set {
         /// Name of the context
@@ -52,7 +51,7 @@ fn parse_name(text: &str) -> Result<String, ArgumentError> {
 ///
 /// # Errors
 /// Fails if the context does not exist, or the file cannot be read or written.
-pub fn run(global: &Global, command: ContextCommand) -> Outcome {
+pub(crate) fn run(global: &Global, command: ContextCommand) -> Outcome {
     let Environment { context: selected, file, .. } = Environment::read();
     let file = file.ok_or_else(|| Failure::usage("there is no home directory; set QUORATE_CLI_CONFIG to a file"))?;
     let existing = |contexts: &Contexts, name: &str| {

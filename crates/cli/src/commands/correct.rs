@@ -16,9 +16,8 @@ const ONCE: &str =
 
 /// Arguments of `settle`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 #[command(after_help = ONCE)]
-pub struct SettleArgs {
+pub(crate) struct SettleArgs {
     /// Handle that `quorate reserve` has printed
     #[arg(allow_hyphen_values = true, value_parser = NonEmptyStringValueParser::new())]
     handle: String,
@@ -29,9 +28,8 @@ pub struct SettleArgs {
 
 /// Arguments of `refund`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 #[command(after_help = ONCE)]
-pub struct RefundArgs {
+pub(crate) struct RefundArgs {
     /// Handle of a reservation, or of a refundable check
     #[arg(allow_hyphen_values = true, value_parser = NonEmptyStringValueParser::new())]
     handle: String,

@@ -17,10 +17,8 @@ use crate::views::credits::{BalanceView, CreditedView, KeyLotView, LotView, Wall
 
 /// The subcommands of `credits`.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
-pub enum CreditsCommand {
+pub(crate) enum CreditsCommand {
     /// Give a key a lot: units that it spends beyond its limit, and that do not renew
-    #[non_exhaustive]
     Add {
         /// Name of a policy with credits
         policy: String,
@@ -37,7 +35,6 @@ pub enum CreditsCommand {
         expires: Option<Expiry>,
     },
     /// End a lot, and take away the units that it has left; or take back only some
-    #[non_exhaustive]
     Void {
         /// Name of a policy with credits
         policy: String,
@@ -51,7 +48,6 @@ pub enum CreditsCommand {
         units: Option<u64>,
     },
     /// Show a key's balance, and its lots in spending order
-    #[non_exhaustive]
     Get {
         /// Name of a policy with credits
         policy: String,
@@ -60,7 +56,6 @@ pub enum CreditsCommand {
     },
     /// List the balances of the keys that have lots or a debt
     #[command(alias = "list")]
-    #[non_exhaustive]
     Ls {
         /// Name of a policy with credits
         policy: String,
@@ -72,13 +67,11 @@ pub enum CreditsCommand {
         lots: bool,
     },
     /// Export each key's lots, debt and totals, as of one instant, for your books
-    #[non_exhaustive]
     Export {
         /// Name of a policy with credits
         policy: String,
     },
     /// Add up kept exports, and list the keys whose books do not add up; needs no cluster
-    #[non_exhaustive]
     Reconcile {
         /// All files that `credits export` has written as csv, json or jsonl, in any order; - reads standard input
         #[arg(required = true)]

@@ -13,18 +13,16 @@ use crate::output::{note, show};
 
 /// The subcommands of `debug`.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
-pub enum DebugCommand {
+pub(crate) enum DebugCommand {
     /// Write status, health, policies, and each node's settings, metrics and recent warnings to one archive
     Bundle(BundleArgs),
 }
 
 /// Arguments of `debug bundle`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 #[command(after_help = "The archive holds no secret, token or key. It does hold policy names and descriptions, file \
                         paths, and the addresses of nodes and of insecure or refused callers.")]
-pub struct BundleArgs {
+pub(crate) struct BundleArgs {
     /// Archive to write [default: quorate-debug-TIME.tar.gz]
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
@@ -37,7 +35,7 @@ pub struct BundleArgs {
 ///
 /// # Errors
 /// Fails if the archive cannot be written, or if no node answered. The archive then has only the errors.
-pub async fn run(global: &Global, DebugCommand::Bundle(args): DebugCommand) -> Outcome {
+pub(crate) async fn run(global: &Global, DebugCommand::Bundle(args): DebugCommand) -> Outcome {
     let time = Timestamp::now();
     let path = args.file.unwrap_or_else(|| format!("{}.tar.gz", bundle::name(time)).into());
     let destination = Destination::new(&path, args.force)?;

@@ -14,12 +14,11 @@ use crate::{connect, consent};
 
 /// Arguments of `erase`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 #[command(
     after_help = "This removes the key's usage, blocks, plan, overrides, totals and credits, and its text in hot \
                         keys and audit entries. It cannot be undone. Earlier backups keep the key."
 )]
-pub struct EraseArgs {
+pub(crate) struct EraseArgs {
     /// Key to erase, exactly as it is counted
     pub(super) key: String,
     /// Discard recorded totals and a balance without asking

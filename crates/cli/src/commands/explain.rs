@@ -14,20 +14,19 @@ use crate::views::keys::PAST_DENIALS;
 
 /// Arguments of `explain`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
-pub struct ExplainArgs {
+pub(crate) struct ExplainArgs {
     /// Key to explain, exactly as the service sends it
-    pub key: String,
+    pub(crate) key: String,
     /// Show only this policy, even if the key has no state under it
     #[arg(long, value_name = "NAME")]
-    pub policy: Option<String>,
+    pub(crate) policy: Option<String>,
 }
 
 /// Prints the key's numbers, usage and recent denials under each policy. Nothing is charged.
 ///
 /// # Errors
 /// Fails if the policy does not exist or the cluster does not respond.
-pub async fn run(global: &Global, args: ExplainArgs) -> Outcome {
+pub(crate) async fn run(global: &Global, args: ExplainArgs) -> Outcome {
     let policy = args.policy.as_deref();
     let key = Box::pin(connect::counted_key(global, policy, args.key)).await;
     if !(1..=KEY_BYTES).contains(&key.len()) {

@@ -12,12 +12,11 @@ use crate::output::{View, show};
 
 /// Arguments of `false-positive`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 #[command(
     after_help = "A node counts the report for `policy get`, and logs the key and the note. The key's limit does \
                         not change: use `reset` or `override set` for that."
 )]
-pub struct FalsePositiveArgs {
+pub(crate) struct FalsePositiveArgs {
     /// Name of the policy that denied
     pub(super) policy: String,
     /// Key that was denied

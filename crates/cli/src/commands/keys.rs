@@ -21,8 +21,7 @@ const SECRET_BYTES: u64 = 1 << 20;
 
 /// The subcommands of `keys`.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
-pub enum KeysCommand {
+pub(crate) enum KeysCommand {
     /// Name the keys with the most checks or denials in the whole cluster
     Top(TopArgs),
     /// Read a secret, such as an API key, from standard input, and print the hash under which it is counted
@@ -31,23 +30,22 @@ pub enum KeysCommand {
 
 /// Arguments of `keys top`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 #[command(after_help = "Only checks that reach a node are counted: not peeks, and not those that a client decides \
                         from a lease or a cached denial. `quorate explain KEY` shows why a key is denied.")]
-pub struct TopArgs {
+pub(crate) struct TopArgs {
     /// Show only the keys of this policy
     #[arg(long, value_name = "NAME")]
-    pub policy: Option<String>,
+    pub(crate) policy: Option<String>,
     /// Rank by denials instead of checks, and show only keys that were denied
     #[arg(long)]
-    pub denied: bool,
+    pub(crate) denied: bool,
     /// How far to look back, up to 1h
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_window)]
-    pub window: Duration,
+    pub(crate) window: Duration,
     /// Number of keys to show, up to 100
     #[arg(short = 'n', long, value_name = "COUNT", default_value_t = 10)]
     #[arg(value_parser = whole_in(1..=connect::TOP_KEYS_MAX))]
-    pub count: u32,
+    pub(crate) count: u32,
 }
 
 pub(super) fn parse_window(text: &str) -> Result<Duration, ArgumentError> {
@@ -63,7 +61,7 @@ pub(super) fn parse_window(text: &str) -> Result<Duration, ArgumentError> {
 ///
 /// # Errors
 /// Fails if the policy does not exist or the cluster does not respond.
-pub async fn run(global: &Global, command: KeysCommand) -> Outcome {
+pub(crate) async fn run(global: &Global, command: KeysCommand) -> Outcome {
     match command {
         KeysCommand::Top(args) => top(global, args).await,
         KeysCommand::Hash => hash(global),

@@ -10,9 +10,8 @@ use crate::exit::{Code, Failure, Outcome};
 
 /// Arguments of `man`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 #[command(after_help = "For one user: quorate man ~/.local/share/man/man1")]
-pub struct ManArgs {
+pub(crate) struct ManArgs {
     /// Directory for quorate.1 and one page per subcommand; it is created if needed, and earlier pages are replaced
     directory: PathBuf,
 }
@@ -21,7 +20,7 @@ pub struct ManArgs {
 ///
 /// # Errors
 /// Fails if the directory or a page cannot be written.
-pub fn run(ManArgs { directory }: ManArgs) -> Outcome {
+pub(crate) fn run(ManArgs { directory }: ManArgs) -> Outcome {
     fs::create_dir_all(&directory)
         .and_then(|()| clap_mangen::generate_to(Cli::definition(), &directory))
         .map_err(|error| Failure::failed(format!("cannot write the pages to {}: {error}", directory.display())))?;

@@ -11,7 +11,7 @@ use crate::views::cluster::{NodeView, StatusView};
 
 /// Arguments of `cluster check-members`.
 #[derive(Debug, Args)]
-pub struct CheckMembersArgs {
+pub(crate) struct CheckMembersArgs {
     /// Nodes that will go on running, as host:port,host:port
     #[arg(long, value_name = "NODES")]
     keep: Nodes,

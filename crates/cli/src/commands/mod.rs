@@ -1,50 +1,50 @@
 //! The subcommands of `quorate`, one module each, and the dispatch to them.
 
-pub mod adjust;
-pub mod audit;
-pub mod backtest;
-pub mod bench;
-pub mod block;
-pub mod cert;
-pub mod check;
+pub(crate) mod adjust;
+pub(crate) mod audit;
+pub(crate) mod backtest;
+pub(crate) mod bench;
+pub(crate) mod block;
+pub(crate) mod cert;
+pub(crate) mod check;
 pub(crate) mod cli;
-pub mod cluster;
-pub mod completions;
-pub mod context;
-pub mod correct;
-pub mod credits;
-pub mod debug;
-pub mod erase;
+pub(crate) mod cluster;
+pub(crate) mod completions;
+pub(crate) mod context;
+pub(crate) mod correct;
+pub(crate) mod credits;
+pub(crate) mod debug;
+pub(crate) mod erase;
 mod examples;
-pub mod explain;
-pub mod false_positive;
-pub mod hook;
+pub(crate) mod explain;
+pub(crate) mod false_positive;
+pub(crate) mod hook;
 mod key_warnings;
-pub mod keys;
-pub mod man;
+pub(crate) mod keys;
+pub(crate) mod man;
 mod members;
-pub mod node;
-pub mod overrides;
-pub mod permit;
-pub mod plan;
-pub mod policy;
+pub(crate) mod node;
+pub(crate) mod overrides;
+pub(crate) mod permit;
+pub(crate) mod plan;
+pub(crate) mod policy;
 mod possible_secret;
-pub mod recover;
+pub(crate) mod recover;
 mod relative;
 mod removed_certificate;
-pub mod request;
-pub mod reserve;
-pub mod reset;
+pub(crate) mod request;
+pub(crate) mod reserve;
+pub(crate) mod reset;
 mod revoke;
 mod runtime;
-pub mod shard;
-pub mod snapshot;
-pub mod split;
-pub mod token;
-pub mod top;
-pub mod unblock;
-pub mod usage;
-pub mod version;
+pub(crate) mod shard;
+pub(crate) mod snapshot;
+pub(crate) mod split;
+pub(crate) mod token;
+pub(crate) mod top;
+pub(crate) mod unblock;
+pub(crate) mod usage;
+pub(crate) mod version;
 
 use self::cli::{Cli, Command};
 use self::runtime::block_on;
@@ -57,7 +57,7 @@ use crate::output::{self, Format};
 ///
 /// # Errors
 /// Returns the command's failure, with its message and exit code.
-pub fn run(cli: Cli) -> Outcome {
+pub(crate) fn run(cli: Cli) -> Outcome {
     let Cli { mut global, mut command } = cli;
     let is_listing = matches!(
         command,

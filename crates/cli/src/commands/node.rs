@@ -21,7 +21,7 @@ use crate::wait::{WaitOptions, WaitOutcome};
 
 /// The subcommands of `node`.
 #[derive(Debug, Subcommand)]
-pub enum NodeCommand {
+pub(crate) enum NodeCommand {
     /// List all nodes
     Ls,
     /// Show a node and its replicas
@@ -36,7 +36,7 @@ pub enum NodeCommand {
 
 /// Arguments of `node info`.
 #[derive(Debug, Args)]
-pub struct InfoArgs {
+pub(crate) struct InfoArgs {
     /// Node to show, as n3, 3 or host:port
     #[arg(value_name = "NODE")]
     node: NodeName,
@@ -44,7 +44,7 @@ pub struct InfoArgs {
 
 /// Arguments of `node drain`.
 #[derive(Debug, Args)]
-pub struct DrainArgs {
+pub(crate) struct DrainArgs {
     /// Node to drain, as n3, 3 or host:port
     #[arg(value_name = "NODE")]
     node: NodeName,
@@ -59,7 +59,7 @@ pub struct DrainArgs {
 
 /// Arguments of `node remove`.
 #[derive(Debug, Args)]
-pub struct RemoveArgs {
+pub(crate) struct RemoveArgs {
     /// Node to remove, as n3, 3 or host:port
     #[arg(value_name = "NODE")]
     node: NodeName,
@@ -83,7 +83,7 @@ struct RemovalOptions {
 
 /// Arguments of `node replace`.
 #[derive(Debug, Args)]
-pub struct ReplaceArgs {
+pub(crate) struct ReplaceArgs {
     /// Node to remove, as n3, 3 or host:port
     #[arg(value_name = "OLD")]
     old: NodeName,
@@ -101,7 +101,7 @@ pub struct ReplaceArgs {
 ///
 /// # Errors
 /// Fails if the node is unknown, the operator does not confirm, or the cluster is unreachable or rejects the request.
-pub async fn run(global: &Global, command: NodeCommand) -> Outcome {
+pub(crate) async fn run(global: &Global, command: NodeCommand) -> Outcome {
     match command {
         NodeCommand::Ls => {
             show(global.output, &NodesView { nodes: connect::cluster(global).await?.nodes })?;

@@ -18,8 +18,7 @@ use crate::{connect, duration};
 
 /// The subcommands of `override`.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
-pub enum OverrideCommand {
+pub(crate) enum OverrideCommand {
     /// Give one key other numbers, or replace its override
     Set(Box<SetArgs>),
     /// List the overrides in force
@@ -60,7 +59,7 @@ const NUMBERS: [&str; 6] = ["limit", "window", "capacity", "refill", "queue", "r
                   such as 10x or 1.5x, and units may add to them: +500. A larger capacity is available to the key at once. \
                   `quorate explain KEY` shows the numbers that a key has now."
 )]
-pub struct SetArgs {
+pub(crate) struct SetArgs {
     /// Name of the policy
     pub(super) policy: String,
     /// Key that gets the other numbers
@@ -126,7 +125,7 @@ impl SetArgs {
 /// # Errors
 /// Fails if the policy or the override to remove does not exist, the numbers do not suit the policy, or the cluster
 /// does not respond.
-pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
+pub(crate) async fn run(global: &Global, command: OverrideCommand) -> Outcome {
     match command {
         OverrideCommand::Set(mut args) => {
             Box::pin(args.secret.refuse(global, &args.policy, &args.key)).await?;

@@ -30,26 +30,25 @@ const WAIT_MAX: Duration = Duration::from_secs(3_600);
 
 /// Arguments of `permit`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 #[command(
     after_help = "The permit is renewed while the command runs, and released when it ends. If the permit is lost, \
                         the command gets SIGTERM, and SIGKILL 5s later.\n\n\
                         Exits with the command's exit code, or with 8 if the permit is denied."
 )]
-pub struct PermitArgs {
+pub(crate) struct PermitArgs {
     /// Name of a concurrency policy
-    pub policy: String,
+    pub(crate) policy: String,
     /// Key to apply the policy to, such as a customer ID
-    pub key: String,
+    pub(crate) key: String,
     /// Units of the limit to hold
     #[arg(long, value_name = "UNITS", default_value_t = 1, value_parser = parse_cost, allow_negative_numbers = true)]
-    pub cost: u64,
+    pub(crate) cost: u64,
     /// Wait this long for a free permit, up to 1h [default: do not wait]
     #[arg(long, value_name = "DURATION", value_parser = parse_wait)]
-    pub wait: Option<Duration>,
+    pub(crate) wait: Option<Duration>,
     /// The command to run, and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
-    pub command: Vec<OsString>,
+    pub(crate) command: Vec<OsString>,
 }
 
 fn parse_wait(text: &str) -> Result<Duration, ArgumentError> {
@@ -61,7 +60,7 @@ fn parse_wait(text: &str) -> Result<Duration, ArgumentError> {
 ///
 /// # Errors
 /// Fails if the cluster returns no decision, the command cannot be started, or the permit is lost.
-pub async fn run(global: &Global, args: PermitArgs) -> Outcome {
+pub(crate) async fn run(global: &Global, args: PermitArgs) -> Outcome {
     let Some((program, arguments)) = args.command.split_first() else {
         return Err(Failure::usage("no command was given; put it after --"));
     };

@@ -14,7 +14,7 @@ use crate::recovery::{Backup, Logs, Recovery, Report};
 
 /// Arguments of `credits recover`.
 #[derive(Debug, Args)]
-pub struct RecoverArgs {
+pub(crate) struct RecoverArgs {
     /// Logs of all nodes, as text or JSON, in any order, also with gzip; - is standard input [default: -]
     #[arg(value_name = "LOG")]
     logs: Vec<PathBuf>,

@@ -12,8 +12,7 @@ use crate::duration;
 
 /// A request ID and its options.
 #[derive(Clone, Debug, Default, Args)]
-#[non_exhaustive]
-pub struct RequestArgs {
+pub(crate) struct RequestArgs {
     /// Charge at most once for this ID and key; a repeat gets the first answer
     #[arg(long, value_name = "ID", value_parser = parse_id)]
     request_id: Option<String>,

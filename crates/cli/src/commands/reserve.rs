@@ -16,10 +16,9 @@ use crate::{connect, duration};
 
 /// Arguments of `reserve`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 #[command(after_help = "Either all limits are charged or none is. Pass the printed handle to `quorate settle` or \
                         `quorate refund`, with the same credentials.\n\nExits 0 if allowed and 8 if denied.")]
-pub struct ReserveArgs {
+pub(crate) struct ReserveArgs {
     /// Name of the policy
     pub(super) policy: String,
     /// Key to apply the policy to, such as a user ID

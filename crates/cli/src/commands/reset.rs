@@ -15,11 +15,11 @@ use crate::views::overrides::OverrideView;
 
 /// Arguments of `reset`.
 #[derive(Debug, Args)]
-pub struct ResetArgs {
+pub(crate) struct ResetArgs {
     /// Name of the policy
-    pub policy: String,
+    pub(crate) policy: String,
     /// Key whose usage to clear
-    pub key: String,
+    pub(crate) key: String,
 }
 
 #[derive(Serialize)]
@@ -66,7 +66,7 @@ impl View for ResetView {
 ///
 /// # Errors
 /// Fails if the key was not reset, or if the outcome is unknown.
-pub async fn run(global: &Global, args: ResetArgs) -> Outcome {
+pub(crate) async fn run(global: &Global, args: ResetArgs) -> Outcome {
     let ResetArgs { policy, key } = args;
     let key = Box::pin(connect::counted_key(global, Some(&policy), key)).await;
     let ResetOutcome { had_state, cleared, .. } = connect::reset(global, &policy, &key).await?;

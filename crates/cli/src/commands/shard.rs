@@ -15,7 +15,7 @@ use crate::wait::{WaitOptions, WaitOutcome};
 
 /// The subcommands of `shard`.
 #[derive(Debug, Subcommand)]
-pub enum ShardCommand {
+pub(crate) enum ShardCommand {
     /// List all shards with their leaders and replicas
     Ls,
     /// Move a replica to another node; the shard stays available during the move
@@ -26,7 +26,7 @@ pub enum ShardCommand {
 
 /// Arguments of `shard move`.
 #[derive(Debug, Args)]
-pub struct MoveArgs {
+pub(crate) struct MoveArgs {
     /// Shard number
     #[arg(value_name = "SHARD", value_parser = shard)]
     shard: ShardId,
@@ -44,7 +44,7 @@ pub struct MoveArgs {
 ///
 /// # Errors
 /// Fails if a node is unknown, or if the cluster is unreachable or rejects the request.
-pub async fn run(global: &Global, command: ShardCommand) -> Outcome {
+pub(crate) async fn run(global: &Global, command: ShardCommand) -> Outcome {
     match command {
         ShardCommand::Ls => {
             let status = connect::cluster(global).await?;

@@ -28,7 +28,7 @@ use crate::{caps, connect, duration, retention};
 
 /// The subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
-pub enum SnapshotCommand {
+pub(crate) enum SnapshotCommand {
     /// Back up the running cluster to a file; `quorated restore` creates a new cluster from it
     Save(SaveArgs),
     /// Verify a backup file and show its contents, without contacting a cluster
@@ -37,7 +37,7 @@ pub enum SnapshotCommand {
 
 /// Arguments of `snapshot save`.
 #[derive(Debug, Args)]
-pub struct SaveArgs {
+pub(crate) struct SaveArgs {
     /// Backup file to write; with --keep, an existing directory
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -54,7 +54,7 @@ pub struct SaveArgs {
 
 /// Arguments of `snapshot inspect`.
 #[derive(Debug, Args)]
-pub struct InspectArgs {
+pub(crate) struct InspectArgs {
     /// Backup file to inspect
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -64,7 +64,7 @@ pub struct InspectArgs {
 ///
 /// # Errors
 /// Fails if the file cannot be written or read, the backup is corrupt, or the cluster cannot provide one.
-pub fn run(global: &Global, command: SnapshotCommand) -> Outcome {
+pub(crate) fn run(global: &Global, command: SnapshotCommand) -> Outcome {
     match command {
         SnapshotCommand::Save(args) => block_on(save(global, args)),
         SnapshotCommand::Inspect(args) => {

@@ -26,7 +26,7 @@ const PERMANENT: &str =
 
 /// Arguments of `shard split`.
 #[derive(Debug, Args)]
-pub struct SplitArgs {
+pub(crate) struct SplitArgs {
     /// Shard number
     #[arg(value_name = "SHARD", value_parser = shard)]
     shard: ShardId,
@@ -36,7 +36,7 @@ pub struct SplitArgs {
 
 /// Arguments of `cluster reshard`.
 #[derive(Debug, Args)]
-pub struct ReshardArgs {
+pub(crate) struct ReshardArgs {
     /// Number of shards that the cluster is to have
     #[arg(long, value_name = "COUNT", value_parser = whole_in(1..=caps::SHARDS))]
     shards: u32,

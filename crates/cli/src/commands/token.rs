@@ -15,8 +15,7 @@ use crate::{connect, duration};
 
 /// The subcommands of `token`.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
-pub enum TokenCommand {
+pub(crate) enum TokenCommand {
     /// Create a token and print it; it cannot be shown again
     Create(CreateArgs),
     /// List all tokens, without their secrets
@@ -27,7 +26,7 @@ pub enum TokenCommand {
 
 /// Arguments of `token create`.
 #[derive(Debug, Args)]
-pub struct CreateArgs {
+pub(crate) struct CreateArgs {
     /// Name of the service or person, as the audit log will show it
     #[arg(value_name = "NAME")]
     name: String,
@@ -57,7 +56,7 @@ pub struct CreateArgs {
 
 /// Arguments of `token revoke`.
 #[derive(Debug, Args)]
-pub struct RevokeArgs {
+pub(crate) struct RevokeArgs {
     /// Name of the token
     #[arg(value_name = "NAME")]
     name: String,
@@ -70,7 +69,7 @@ pub struct RevokeArgs {
 ///
 /// # Errors
 /// Fails if the cluster is unreachable or rejects the request.
-pub async fn run(global: &Global, command: TokenCommand) -> Outcome {
+pub(crate) async fn run(global: &Global, command: TokenCommand) -> Outcome {
     // A token that was created but cannot be shown would be lost.
     if global.output == Format::Jsonl {
         return Err(Failure::usage("only backtest supports --output jsonl; use table or json"));

@@ -20,13 +20,12 @@ const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duratio
 
 /// Arguments of `top`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 #[command(
     after_help = "Keys: 1 to 6 or Tab choose a page, the arrows scroll, s sorts the policies, q quits. NO_COLOR \
                         turns colors off.\n\nOnly checks that reach a node are counted: not those that a client \
                         decides from a lease, a cached denial or its fallback."
 )]
-pub struct TopArgs {
+pub(crate) struct TopArgs {
     /// Time between updates, and the width of one bar of a sparkline
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_interval)]
     interval: Duration,
@@ -51,7 +50,7 @@ fn parse_interval(text: &str) -> Result<Duration, ArgumentError> {
 ///
 /// # Errors
 /// Fails if the cluster does not respond at the start, or if the terminal cannot be used.
-pub async fn run(global: &Global, args: TopArgs) -> Outcome {
+pub(crate) async fn run(global: &Global, args: TopArgs) -> Outcome {
     let (poller, mut state) = Poller::connect(global, Timing { interval: args.interval, window: args.window }).await?;
     let has_screen = stdout().is_terminal() && env::var_os("TERM").is_none_or(|term| term != "dumb");
     if args.once || global.output != Format::Table || !has_screen {

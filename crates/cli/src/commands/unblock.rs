@@ -11,9 +11,8 @@ use crate::output::{View, show};
 
 /// Arguments of `unblock`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 #[command(after_help = "The key keeps its usage. Under block_for, its next denial blocks it again.")]
-pub struct UnblockArgs {
+pub(crate) struct UnblockArgs {
     /// Name of the policy
     pub(super) policy: String,
     /// Key whose block to lift

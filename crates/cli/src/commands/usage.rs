@@ -15,11 +15,9 @@ use crate::views::plans::UsageView;
 
 /// The subcommands of `usage`.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
-pub enum UsageCommand {
+pub(crate) enum UsageCommand {
     /// List the keys with usage in their running window, or the totals of ended windows
     #[command(alias = "list")]
-    #[non_exhaustive]
     Ls {
         /// Name of a policy with record_usage
         policy: String,
@@ -37,7 +35,6 @@ pub enum UsageCommand {
         owed: bool,
     },
     /// Show one key's ended and closing windows, and its running one
-    #[non_exhaustive]
     Get {
         /// Name of a policy with record_usage
         policy: String,

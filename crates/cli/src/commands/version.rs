@@ -21,7 +21,7 @@ impl View for VersionView {
 ///
 /// # Errors
 /// Fails if standard output cannot be written.
-pub fn run(global: &Global) -> Outcome {
+pub(crate) fn run(global: &Global) -> Outcome {
     show(global.output, &VersionView { version: env!("CARGO_PKG_VERSION") })?;
     Ok(Code::Ok)
 }

@@ -93,7 +93,7 @@ impl HealthView {
 
 impl NodeInfoView {
     /// Collects the details of `node` from `status`, including anything that blocks its removal.
-    pub fn new(status: &StatusView, node: &NodeView) -> NodeInfoView {
+    pub(crate) fn new(status: &StatusView, node: &NodeView) -> NodeInfoView {
         let replicas = status.groups().flat_map(|group| {
             let here = group.replicas.iter().filter(|replica| replica.node == node.id);
             here.map(|replica| NodeReplicaView {

@@ -8,11 +8,9 @@ use quorate_proto::v1::RestoreGap;
 use super::changes::Logs;
 use super::report::Report;
 use super::verdict::{Known, Timeline, Verdict};
-use crate::exit::Failure;
 
 /// A change in the logs.
 #[derive(Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Found {
     /// The name of its policy.
     pub policy: String,
@@ -23,10 +21,11 @@ pub struct Found {
 }
 
 /// Returns the changes in the logs at `paths`, and the notes for the operator. The cluster has no lots, and was just restored.
-pub fn changes(paths: &[PathBuf], gap: RestoreGap) -> Result<(Vec<Found>, Vec<String>), Failure> {
+pub fn changes(paths: &[PathBuf], gap: RestoreGap) -> Result<(Vec<Found>, Vec<String>), String> {
     let timeline = Timeline { gaps: vec![gap], now_us: gap.restore_us };
     let (mut report, mut found) = (Report::new(gap, true), Vec::new());
-    for ((policy, _), wallet) in Logs::read(paths, None, &mut report)?.into_wallets() {
+    let logs = Logs::read(paths, None, &mut report).map_err(|failure| failure.message)?;
+    for ((policy, _), wallet) in logs.into_wallets() {
         let known = Known { cluster: &KeyCredits::default(), backup: None, erasures: &wallet.erasures };
         let verdicts = timeline.judge(&wallet.changes, known);
         for (change, verdict) in wallet.changes.into_iter().zip(verdicts) {

@@ -10,7 +10,7 @@
 
 mod backup;
 mod changes;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "internals")]
 pub(crate) mod fuzzing;
 mod line;
 mod prefix;

@@ -12,52 +12,50 @@ use crate::output::View;
 
 /// The settings and measurements of a cluster benchmark.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-#[allow(missing_docs)]
-pub struct BenchView {
-    pub policy: String,
-    pub callers: usize,
-    pub clients: usize,
-    pub batch: usize,
-    pub keys: u64,
-    pub distribution: String,
-    pub cost: u64,
+pub(crate) struct BenchView {
+    pub(crate) policy: String,
+    pub(crate) callers: usize,
+    pub(crate) clients: usize,
+    pub(crate) batch: usize,
+    pub(crate) keys: u64,
+    pub(crate) distribution: String,
+    pub(crate) cost: u64,
     /// The requested checks per second, or `None` if the rate was unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub rate_per_second: Option<u64>,
-    pub elapsed_us: u64,
-    pub decisions: u64,
-    pub decisions_per_second: u64,
-    pub granted: u64,
-    pub denied: u64,
-    pub failed: u64,
+    pub(crate) rate_per_second: Option<u64>,
+    pub(crate) elapsed_us: u64,
+    pub(crate) decisions: u64,
+    pub(crate) decisions_per_second: u64,
+    pub(crate) granted: u64,
+    pub(crate) denied: u64,
+    pub(crate) failed: u64,
     /// Failed checks by error kind.
-    pub failures: BTreeMap<&'static str, u64>,
-    pub latency_us: LatencyView,
+    pub(crate) failures: BTreeMap<&'static str, u64>,
+    pub(crate) latency_us: LatencyView,
     /// CPU time of this process, which includes the client library.
-    pub client_cpu_us: u64,
+    pub(crate) client_cpu_us: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub client_cpu_ns_per_decision: Option<u64>,
+    pub(crate) client_cpu_ns_per_decision: Option<u64>,
     /// CPU time of the processes given with `--cpu-of`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub other_cpu_us: Option<u64>,
+    pub(crate) other_cpu_us: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub other_cpu_ns_per_decision: Option<u64>,
+    pub(crate) other_cpu_ns_per_decision: Option<u64>,
 }
 
 /// Latency percentiles in microseconds, rounded up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-#[allow(missing_docs)]
-pub struct LatencyView {
-    pub p50: u64,
-    pub p90: u64,
-    pub p99: u64,
-    pub p99_9: u64,
-    pub max: u64,
+pub(crate) struct LatencyView {
+    pub(crate) p50: u64,
+    pub(crate) p90: u64,
+    pub(crate) p99: u64,
+    pub(crate) p99_9: u64,
+    pub(crate) max: u64,
 }
 
 impl LatencyView {
     /// Extracts the percentiles from a histogram of nanoseconds.
-    pub fn of(nanos: &Histogram<u64>) -> LatencyView {
+    pub(crate) fn of(nanos: &Histogram<u64>) -> LatencyView {
         let quantile = |q: f64| nanos.value_at_quantile(q).div_ceil(1000);
         LatencyView {
             p50: quantile(0.5),
@@ -69,7 +67,7 @@ impl LatencyView {
     }
 
     /// Formats the percentiles on one line.
-    pub fn line(&self) -> String {
+    pub(crate) fn line(&self) -> String {
         let [p50, p90, p99, p99_9, max] = [self.p50, self.p90, self.p99, self.p99_9, self.max].map(duration);
         format!("p50 {p50}  p90 {p90}  p99 {p99}  p99.9 {p99_9}  max {max}")
     }
@@ -78,7 +76,7 @@ impl LatencyView {
 impl BenchView {
     /// Returns the view with its measurements filled in.
     #[must_use]
-    pub fn measured(
+    pub(crate) fn measured(
         mut self,
         tally: &Tally,
         elapsed: Duration,

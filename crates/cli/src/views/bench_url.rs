@@ -12,43 +12,41 @@ use crate::views::bench::LatencyView;
 
 /// The settings and measurements of an HTTP benchmark.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-#[allow(missing_docs)]
-pub struct BenchUrlView {
-    pub url: String,
-    pub callers: usize,
-    pub elapsed_us: u64,
-    pub requests: u64,
-    pub requests_per_second: u64,
+pub(crate) struct BenchUrlView {
+    pub(crate) url: String,
+    pub(crate) callers: usize,
+    pub(crate) elapsed_us: u64,
+    pub(crate) requests: u64,
+    pub(crate) requests_per_second: u64,
     /// Response counts by HTTP status.
-    pub statuses: BTreeMap<u16, u64>,
-    pub failed: u64,
+    pub(crate) statuses: BTreeMap<u16, u64>,
+    pub(crate) failed: u64,
     /// Requests that got no response, by kind of failure.
-    pub failures: BTreeMap<&'static str, u64>,
-    pub latency_us: LatencyView,
+    pub(crate) failures: BTreeMap<&'static str, u64>,
+    pub(crate) latency_us: LatencyView,
     /// Rejections (429 or 503) without a `Retry-After`.
-    pub refused_without_retry_after: u64,
+    pub(crate) refused_without_retry_after: u64,
     /// Rejections whose `Retry-After` is neither a positive number of seconds nor a future date.
-    pub retry_after_unreadable: u64,
+    pub(crate) retry_after_unreadable: u64,
     /// Retries sent once `Retry-After` had passed. They should be granted.
-    pub on_time: ProbesView,
+    pub(crate) on_time: ProbesView,
     /// Probes sent before the last second of `Retry-After`. They should be rejected.
-    pub early: ProbesView,
+    pub(crate) early: ProbesView,
     /// `Retry-After` waits that outlasted the run.
-    pub waits_cut_short: u64,
+    pub(crate) waits_cut_short: u64,
 }
 
 /// Results of the requests that test the accuracy of `Retry-After`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-#[allow(missing_docs)]
-pub struct ProbesView {
-    pub granted: u64,
-    pub refused: u64,
+pub(crate) struct ProbesView {
+    pub(crate) granted: u64,
+    pub(crate) refused: u64,
 }
 
 impl BenchUrlView {
     /// Returns the view with its measurements filled in.
     #[must_use]
-    pub fn measured(mut self, tally: &Tally, elapsed: Duration) -> BenchUrlView {
+    pub(crate) fn measured(mut self, tally: &Tally, elapsed: Duration) -> BenchUrlView {
         self.elapsed_us = micros(elapsed);
         self.requests = tally.answered();
         self.requests_per_second = (u128::from(self.requests) * 1_000_000 / elapsed.as_micros().max(1)) as u64;

@@ -10,103 +10,103 @@ use crate::views::or_dash;
 
 /// The decision on a check or peek.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct CheckView {
+pub(crate) struct CheckView {
     /// True if the request may proceed.
-    pub allowed: bool,
+    pub(crate) allowed: bool,
     /// True if the check's only policy is in shadow mode and would have denied the request if enforced.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub shadow_denied: bool,
+    pub(crate) shadow_denied: bool,
     /// True if the decision is weaker than the policy promises. `docs/semantics.md` lists the cases.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub degraded: bool,
+    pub(crate) degraded: bool,
     /// True for a peek, which charges nothing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub peek: bool,
+    pub(crate) peek: bool,
     /// True if this is the stored answer to an earlier call with the request ID.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub replayed: bool,
+    pub(crate) replayed: bool,
     /// For a replay of a grant that has ended since: `refunded`, `settled` or `expired`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub ended: Option<&'static str>,
+    pub(crate) ended: Option<&'static str>,
     /// For a denial: the time until a retry would be allowed, or `None` if it never would be.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retry_after_us: Option<u64>,
+    pub(crate) retry_after_us: Option<u64>,
     /// For a leaky bucket: the time by which the caller must delay the request.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub delay_us: Option<u64>,
+    pub(crate) delay_us: Option<u64>,
     /// The result of each limit.
-    pub limits: Vec<LimitView>,
+    pub(crate) limits: Vec<LimitView>,
     /// The version of the policy set that was used.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub policy_version: Option<u64>,
+    pub(crate) policy_version: Option<u64>,
     /// The position of the decision in its shard's log.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub receipt: Option<ReceiptView>,
+    pub(crate) receipt: Option<ReceiptView>,
     /// The log position on each shard if the check spanned several shards; otherwise empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub receipts: Vec<ReceiptView>,
+    pub(crate) receipts: Vec<ReceiptView>,
     /// For a denial: the [name](DenialReason::name) of its reason.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub reason: Option<&'static str>,
+    pub(crate) reason: Option<&'static str>,
     /// The balance of the first limit that has one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub credits: Option<i64>,
+    pub(crate) credits: Option<i64>,
 }
 
 /// The result of one limit of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct LimitView {
+pub(crate) struct LimitView {
     /// The policy's name.
-    pub policy: String,
+    pub(crate) policy: String,
     /// The key that the policy was applied to.
-    pub key: String,
+    pub(crate) key: String,
     /// True if this limit alone would allow the request.
-    pub allowed: bool,
+    pub(crate) allowed: bool,
     /// True if the cost was charged to this limit.
-    pub charged: bool,
+    pub(crate) charged: bool,
     /// True if the policy is in shadow mode, in which its denials are not enforced.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub shadow: bool,
+    pub(crate) shadow: bool,
     /// The requested cost.
-    pub cost: u64,
+    pub(crate) cost: u64,
     /// The largest cost that an unused key could be granted at once.
-    pub limit: u64,
+    pub(crate) limit: u64,
     /// The largest cost that would be granted now.
-    pub remaining: u64,
+    pub(crate) remaining: u64,
     /// The units that count: under a window or a log even past the limit.
-    pub used: u64,
+    pub(crate) used: u64,
     /// The time until the key's full limit is available again.
-    pub reset_after_us: u64,
+    pub(crate) reset_after_us: u64,
     /// For a denial: the time until a retry would be allowed, or `None` if it never would be.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retry_after_us: Option<u64>,
+    pub(crate) retry_after_us: Option<u64>,
     /// For a leaky bucket: the time by which the caller must delay the request.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub delay_us: Option<u64>,
+    pub(crate) delay_us: Option<u64>,
     /// For a grant that has ended: the units that stay charged.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub stays_charged: Option<u64>,
+    pub(crate) stays_charged: Option<u64>,
     /// For a denial: the [name](DenialReason::name) of its reason.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub reason: Option<&'static str>,
+    pub(crate) reason: Option<&'static str>,
     /// Under a policy with credits: the key's balance, which is negative if it has a debt.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub credits: Option<i64>,
+    pub(crate) credits: Option<i64>,
 }
 
 /// The position of a decision in a shard's Raft log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct ReceiptView {
+pub(crate) struct ReceiptView {
     /// The shard that decided.
-    pub shard: u32,
+    pub(crate) shard: u32,
     /// The leader's term.
-    pub term: u64,
+    pub(crate) term: u64,
     /// The index of the log entry.
-    pub index: u64,
+    pub(crate) index: u64,
     /// The position of the command within the entry. From 2^31 up, it marks a denial that is not in the log.
-    pub place: u32,
+    pub(crate) place: u32,
     /// The entry's logical time, in microseconds since the Unix epoch.
-    pub stamp_us: i64,
+    pub(crate) stamp_us: i64,
 }
 
 impl CheckView {

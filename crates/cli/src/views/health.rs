@@ -13,60 +13,59 @@ pub(crate) const NO_FAULT_TOLERANCE: &str = "no_fault_tolerance";
 
 /// The health of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct HealthView {
+pub(crate) struct HealthView {
     /// True if `problems` is empty.
-    pub healthy: bool,
+    pub(crate) healthy: bool,
     /// The problems that make the cluster unhealthy.
-    pub problems: Vec<Problem>,
+    pub(crate) problems: Vec<Problem>,
     /// Conditions that need attention eventually, but do not make the cluster unhealthy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub advice: Vec<Problem>,
+    pub(crate) advice: Vec<Problem>,
     /// The result of each shard's probe. Empty without `--probe`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub probes: Vec<ProbeView>,
+    pub(crate) probes: Vec<ProbeView>,
 }
 
 /// The result of sending a zero-cost check to one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct ProbeView {
+pub(crate) struct ProbeView {
     /// The shard's ID.
-    pub shard: u32,
+    pub(crate) shard: u32,
     /// The latency of a successful probe. It is a new client's first call to the shard, so it includes setup time.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub answered_in_us: Option<u64>,
+    pub(crate) answered_in_us: Option<u64>,
     /// The error kind of a failed probe.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub problem: Option<&'static str>,
+    pub(crate) problem: Option<&'static str>,
 }
 
 /// A problem and its remedy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Problem {
+pub(crate) struct Problem {
     /// A description of the problem.
-    pub problem: String,
+    pub(crate) problem: String,
     /// The steps that the operator should take.
-    pub what_to_do: String,
+    pub(crate) what_to_do: String,
     /// A stable identifier for programs, such as `no_leader`. `docs/cli.md` lists the codes.
-    pub code: String,
+    pub(crate) code: String,
     /// For a problem with a share of memory: the share.
     #[serde(flatten)]
-    pub share: Option<ShareView>,
+    pub(crate) share: Option<ShareView>,
 }
 
 /// The share of a memory budget that a problem is about. It belongs to a policy or to a principal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct ShareView {
+pub(crate) struct ShareView {
     /// The policy's name.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub policy: Option<String>,
+    pub(crate) policy: Option<String>,
     /// The principal's name. It is empty for records that were stored without one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub principal: Option<String>,
+    pub(crate) principal: Option<String>,
     /// `keys`, `bytes`, `idempotency_keys` or `handles`.
-    pub budget: &'static str,
+    pub(crate) budget: &'static str,
     /// The shards that are affected.
-    pub shards: Vec<u32>,
+    pub(crate) shards: Vec<u32>,
 }
 
 impl Problem {

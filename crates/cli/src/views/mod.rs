@@ -1,28 +1,28 @@
 //! The output of each command, as plain data rendered by pure functions, so that it can be tested without a cluster.
 
 pub(crate) mod audit;
-pub mod bench;
-pub mod bench_url;
+pub(crate) mod bench;
+pub(crate) mod bench_url;
 pub(crate) mod capacity;
 pub(crate) mod cert;
-pub mod check;
-pub mod cluster;
+pub(crate) mod check;
+pub(crate) mod cluster;
 pub(crate) mod context;
 pub(crate) mod credits;
 pub(crate) mod erase;
 pub(crate) mod explain;
 #[cfg(test)]
 pub(crate) mod fixtures;
-pub mod health;
+pub(crate) mod health;
 pub(crate) mod keys;
-pub mod node;
+pub(crate) mod node;
 pub(crate) mod overrides;
 pub(crate) mod plans;
-pub mod policy;
+pub(crate) mod policy;
 pub(crate) mod reservation;
-pub mod security;
-pub mod shard;
-pub mod snapshot;
+pub(crate) mod security;
+pub(crate) mod shard;
+pub(crate) mod snapshot;
 pub(crate) mod token;
 pub(crate) mod upgrade;
 

@@ -10,9 +10,9 @@ use crate::views::or_dash;
 
 /// The output of `node ls`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct NodesView {
+pub(crate) struct NodesView {
     /// The nodes, sorted by ID.
-    pub nodes: Vec<NodeView>,
+    pub(crate) nodes: Vec<NodeView>,
 }
 
 impl View for NodesView {
@@ -23,28 +23,28 @@ impl View for NodesView {
 
 /// The output of `node info`: a node and its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct NodeInfoView {
+pub(crate) struct NodeInfoView {
     /// The node's status.
-    pub node: NodeView,
+    pub(crate) node: NodeView,
     /// For a leaving node: the reason why its replicas cannot move to other nodes, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub held_up: Option<String>,
+    pub(crate) held_up: Option<String>,
     /// The node's replicas, sorted by shard. The control group comes first, as shard 0.
-    pub replicas: Vec<NodeReplicaView>,
+    pub(crate) replicas: Vec<NodeReplicaView>,
 }
 
 /// One replica in the output of `node info`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct NodeReplicaView {
+pub(crate) struct NodeReplicaView {
     /// The shard's ID, or 0 for the control group.
-    pub shard: u32,
+    pub(crate) shard: u32,
     /// True if this replica is the leader.
-    pub leads: bool,
+    pub(crate) leads: bool,
     /// The number of committed entries that this replica has not applied yet.
-    pub behind: u64,
+    pub(crate) behind: u64,
     /// The replica's status.
     #[serde(flatten)]
-    pub replica: ReplicaView,
+    pub(crate) replica: ReplicaView,
 }
 
 impl NodeReplicaView {
@@ -96,22 +96,22 @@ impl View for NodeInfoView {
 
 /// The output of `node drain`, `node remove` and `node replace`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct NodeOutcomeView {
+pub(crate) struct NodeOutcomeView {
     /// The node's ID.
-    pub node: u64,
+    pub(crate) node: u64,
     /// The node's address.
-    pub address: String,
+    pub(crate) address: String,
     /// The node's state when the command ended.
-    pub state: NodeOutcome,
+    pub(crate) state: NodeOutcome,
     /// The remaining work if `--wait` expired, or the blocker of a removal that was started with `--no-wait`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub waits_for: Option<String>,
+    pub(crate) waits_for: Option<String>,
 }
 
 /// The state of a node after a drain, a removal or a canceled removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum NodeOutcome {
+pub(crate) enum NodeOutcome {
     /// The node is transferring its leaderships and will then stop.
     Draining,
     /// The node has been drained and has stopped.

@@ -11,8 +11,7 @@ use crate::output::columns;
 
 /// The state of TLS and authentication on a node that has a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct SecurityView {
+pub(crate) struct SecurityView {
     /// The node's `auth` setting.
     pub(crate) auth: &'static str,
     #[serde(skip)]

@@ -26,11 +26,11 @@ impl View for TimeAdvanceView {
 
 /// The output of `shard ls`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct ShardsView {
+pub(crate) struct ShardsView {
     /// The control group, shown as shard 0.
-    pub control: Option<ShardView>,
+    pub(crate) control: Option<ShardView>,
     /// The shards, sorted by ID.
-    pub shards: Vec<ShardView>,
+    pub(crate) shards: Vec<ShardView>,
 }
 
 impl View for ShardsView {
@@ -41,18 +41,18 @@ impl View for ShardsView {
 
 /// The output of `shard move`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct MoveView {
+pub(crate) struct MoveView {
     /// The shard's ID.
-    pub shard: u32,
+    pub(crate) shard: u32,
     /// The ID of the source node.
-    pub from: u64,
+    pub(crate) from: u64,
     /// The ID of the destination node.
-    pub to: u64,
+    pub(crate) to: u64,
     /// True if the move has completed.
-    pub done: bool,
+    pub(crate) done: bool,
     /// The latest progress message, if `--wait` expired.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub waits_for: Option<String>,
+    pub(crate) waits_for: Option<String>,
 }
 
 impl View for MoveView {
@@ -96,11 +96,11 @@ impl View for ReshardView {
 
 /// The output of `cluster transfer-leader`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct LeaderView {
+pub(crate) struct LeaderView {
     /// The shard's ID, or 0 for the control group.
-    pub shard: u32,
+    pub(crate) shard: u32,
     /// The node ID of the new leader.
-    pub leader: u64,
+    pub(crate) leader: u64,
 }
 
 impl View for LeaderView {

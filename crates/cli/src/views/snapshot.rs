@@ -9,34 +9,32 @@ use crate::views::or_dash;
 
 /// A summary of a verified backup file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[allow(missing_docs)]
-pub struct SnapshotView {
-    pub cluster_id: String,
-    pub cluster_name: String,
+pub(crate) struct SnapshotView {
+    pub(crate) cluster_id: String,
+    pub(crate) cluster_name: String,
     /// The cluster's time when the backup started, in microseconds since the Unix epoch.
-    pub saved_at_us: i64,
+    pub(crate) saved_at_us: i64,
     /// The version of the `quorated` that produced the backup.
-    pub version: String,
-    pub bytes: u64,
-    pub groups: Vec<GroupView>,
+    pub(crate) version: String,
+    pub(crate) bytes: u64,
+    pub(crate) groups: Vec<GroupView>,
 }
 
 /// One Raft group in a backup. Group 0 is the control group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[allow(missing_docs)]
-pub struct GroupView {
-    pub group: u32,
-    pub term: u64,
+pub(crate) struct GroupView {
+    pub(crate) group: u32,
+    pub(crate) term: u64,
     /// The log index up to which the backup includes every charge.
-    pub index: u64,
+    pub(crate) index: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub keys: Option<u64>,
+    pub(crate) keys: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub stamp_us: Option<i64>,
+    pub(crate) stamp_us: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub policy_version: Option<u64>,
+    pub(crate) policy_version: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub digest: Option<String>,
+    pub(crate) digest: Option<String>,
 }
 
 /// The output of `snapshot save` and `snapshot inspect`: the summary, and the version that a restore needs.

@@ -1,9 +1,8 @@
 //! Tests of the input forms, errors, warnings and summary of `quorate backtest`.
 
 use std::fs;
-
-use quorate_cli::backtest::{self, BacktestArgs};
-use quorate_cli::output::Format;
+use std::path::Path;
+use std::process::Command;
 
 const POLICIES: &str = r#"
 [[policy]]
@@ -21,21 +20,32 @@ window = "1s"
 "#;
 
 /// Runs a backtest on temporary files. Returns its output and its error message, if any.
-fn backtest(policies: &str, trace: &[u8], output: Format) -> (String, Option<String>) {
+fn backtest(policies: &str, trace: &[u8], output: &str) -> (String, Option<String>) {
     let (out, done) = run(policies, trace, output);
     (out, done.err())
 }
 
 /// Like [`backtest`], but also returns the warnings.
-fn run(policies: &str, trace: &[u8], output: Format) -> (String, Result<Vec<String>, String>) {
+fn run(policies: &str, trace: &[u8], output: &str) -> (String, Result<Vec<String>, String>) {
     let folder = tempfile::tempdir().unwrap();
-    let args = BacktestArgs { policies: folder.path().join("p.toml"), trace: folder.path().join("t.jsonl"), output };
-    fs::write(&args.policies, policies).unwrap();
-    fs::write(&args.trace, trace).unwrap();
-    let mut out = Vec::new();
-    let done = backtest::run_with_warnings(&args, &mut out);
-    let here = format!("{}/", folder.path().display());
-    (String::from_utf8(out).unwrap(), done.map_err(|error| error.to_string().replace(&here, "")))
+    fs::write(folder.path().join("p.toml"), policies).unwrap();
+    fs::write(folder.path().join("t.jsonl"), trace).unwrap();
+    run_in(folder.path(), "p.toml", "t.jsonl", output)
+}
+
+/// Runs a backtest on files in `folder`. Returns its output, and its warnings or its error message.
+pub(crate) fn run_in(
+    folder: &Path,
+    policies: &str,
+    trace: &str,
+    output: &str,
+) -> (String, Result<Vec<String>, String>) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    command.args(["backtest", "--policies", policies, "--trace", trace, "--output", output]);
+    let done = command.current_dir(folder).env_clear().output().unwrap();
+    let [out, err] = [done.stdout, done.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    let lines = |prefix| Vec::from_iter(err.lines().map(|line| line.strip_prefix(prefix).expect(&err).to_owned()));
+    (out, if done.status.success() { Ok(lines("quorate: warning: ")) } else { Err(lines("quorate: ").join("\n")) })
 }
 
 /// Returns a trace with one check of the policy `user` at each of `times`.
@@ -70,30 +80,30 @@ fn invalid_line_is_reported_with_file_and_line_after_earlier_results() {
         ),
         (twice, "t.jsonl:2: the check repeats a limit, and its costs add up to more than 1000000000000"),
     ] {
-        let (out, error) = backtest(POLICIES, format!("{good}\n{bad}\n{good}\n").as_bytes(), Format::Jsonl);
+        let (out, error) = backtest(POLICIES, format!("{good}\n{bad}\n{good}\n").as_bytes(), "jsonl");
         let error = error.unwrap();
         assert!(error.starts_with(expected), "{bad}: {error}");
         assert_eq!(out.lines().count(), 1, "{bad}");
     }
-    let (_, error) = backtest(POLICIES, b"{\"at_us\": 0, \"policy\": \"\xff\"}\n", Format::Jsonl);
+    let (_, error) = backtest(POLICIES, b"{\"at_us\": 0, \"policy\": \"\xff\"}\n", "jsonl");
     assert_eq!(error.unwrap(), "t.jsonl:1: byte 25 of the line is 0xff, which is not UTF-8; save the file as UTF-8");
-    let (_, error) = backtest("# a\n# b\n", b"{\"at_us\": 0}\n", Format::Jsonl);
+    let (_, error) = backtest("# a\n# b\n", b"{\"at_us\": 0}\n", "jsonl");
     assert!(error.unwrap().starts_with("t.jsonl:1: the check has no policy"));
-    let (_, error) = backtest(POLICIES, &vec![b' '; 2 << 20], Format::Jsonl);
+    let (_, error) = backtest(POLICIES, &vec![b' '; 2 << 20], "jsonl");
     assert_eq!(error.unwrap(), "t.jsonl:1: the line is longer than 1048576 bytes");
 }
 
 #[test]
 fn blank_lines_and_missing_final_newline_are_accepted() {
     let trace = b"{\"at_us\": 0, \"policy\": \"user\", \"key\": \"k\"}\n\n{\"at_us\": 0, \"refund\": 0}";
-    let (out, error) = backtest(POLICIES, trace, Format::Jsonl);
+    let (out, error) = backtest(POLICIES, trace, "jsonl");
     assert_eq!((out.lines().count(), error), (2, None));
 }
 
 #[test]
 fn trace_without_events_produces_a_warning() {
     for trace in ["", "\u{feff}\r\n"] {
-        let warnings = run(POLICIES, trace.as_bytes(), Format::Json).1.unwrap();
+        let warnings = run(POLICIES, trace.as_bytes(), "json").1.unwrap();
         assert_eq!(warnings, ["the trace has no events, so every total is 0"]);
     }
 }
@@ -104,7 +114,7 @@ fn charge_is_refunded_only_once() {
     let refund = |line: usize| format!(r#"{{"at_us": 0, "refund": {line}}}"#);
     // One granted and one denied check, then refunds of both. Afterward the key allows one more charge, not two.
     let trace = [check("k"), check("k"), refund(0), refund(0), refund(1), check("k"), check("k"), refund(0)];
-    let (out, error) = backtest(POLICIES, trace.join("\n").as_bytes(), Format::Jsonl);
+    let (out, error) = backtest(POLICIES, trace.join("\n").as_bytes(), "jsonl");
     assert_eq!(error, None);
     let results: Vec<serde_json::Value> = out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let refunds: Vec<_> = [2, 3, 4, 7].map(|line: usize| results[line]["refunded"].as_bool().unwrap()).to_vec();
@@ -116,16 +126,15 @@ fn charge_is_refunded_only_once() {
 #[test]
 fn duplicate_field_is_reported_with_its_line() {
     let trace = b"{\"at_us\": 0, \"policy\": \"user\", \"key\": \"a\"}\n{\"at_us\": 0, \"policy\": \"user\", \"key\": \"a\", \"key\": \"b\"}\n";
-    let (out, error) = backtest(POLICIES, trace, Format::Jsonl);
+    let (out, error) = backtest(POLICIES, trace, "jsonl");
     assert_eq!((out.lines().count(), error.unwrap().as_str()), (1, "t.jsonl:2: duplicate field \"key\" (column 48)"));
 }
 
 #[test]
 fn non_utf8_policy_file_is_reported_with_its_line() {
     let folder = tempfile::tempdir().unwrap();
-    let args = BacktestArgs { policies: folder.path().join("p.toml"), trace: "t".into(), output: Format::Jsonl };
-    fs::write(&args.policies, b"[[policy]]\nname = \"\xe9\"\n").unwrap();
-    let error = backtest::run(&args, &mut Vec::new()).unwrap_err().to_string();
+    fs::write(folder.path().join("p.toml"), b"[[policy]]\nname = \"\xe9\"\n").unwrap();
+    let error = run_in(folder.path(), "p.toml", "t", "jsonl").1.unwrap_err();
     assert!(
         error.ends_with("p.toml:2: byte 9 of the line is 0xe9, which is not UTF-8; save the file as UTF-8"),
         "{error}"
@@ -135,7 +144,7 @@ fn non_utf8_policy_file_is_reported_with_its_line() {
 #[test]
 fn control_characters_in_keys_are_escaped() {
     let trace = [r#"{"at_us": 0, "policy": "user", "key": "\u001b[2J", "cost": 9}"#; 1];
-    let (table, error) = backtest(POLICIES, trace[0].as_bytes(), Format::Table);
+    let (table, error) = backtest(POLICIES, trace[0].as_bytes(), "table");
     assert!(error.is_none() && table.contains("\"\\u001b[2J\" 1") && !table.contains('\u{1b}'), "{table}");
 }
 
@@ -144,7 +153,7 @@ fn changing_the_algorithm_produces_a_warning() {
     let apply = |rest: &str| format!(r#"{{"at_us": 0, "apply": {{"name": "user", {rest}}}}}"#);
     let same = apply(r#""algorithm": "fixed_window", "limit": 1, "window": "1s""#);
     let other = apply(r#""algorithm": "sliding_log", "limit": 1, "window": "1s""#);
-    let (out, error) = backtest(POLICIES, format!("{same}\n{other}\n").as_bytes(), Format::Jsonl);
+    let (out, error) = backtest(POLICIES, format!("{same}\n{other}\n").as_bytes(), "jsonl");
     assert_eq!(error, None);
     let lines: Vec<&str> = out.lines().collect();
     assert_eq!(lines[0], r#"{"applied":true}"#);
@@ -153,7 +162,7 @@ fn changing_the_algorithm_produces_a_warning() {
 
 #[test]
 fn all_policy_errors_are_reported_together() {
-    let (_, error) = backtest("[[policy]]\nname = \"p\"\nalgorithm = \"fixed\"\n[[policy]]\n", b"", Format::Table);
+    let (_, error) = backtest("[[policy]]\nname = \"p\"\nalgorithm = \"fixed\"\n[[policy]]\n", b"", "table");
     let error = error.unwrap();
     assert_eq!(error.lines().count(), 3, "{error}");
     assert!(error.lines().all(|line| line.starts_with("p.toml:")), "{error}");
@@ -161,13 +170,10 @@ fn all_policy_errors_are_reported_together() {
 
 #[test]
 fn missing_file_is_named_in_the_error() {
-    let args =
-        BacktestArgs { policies: "/nowhere/p.toml".into(), trace: "/nowhere/t.jsonl".into(), output: Format::Json };
-    let error = backtest::run(&args, &mut Vec::new()).unwrap_err();
+    let golden = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden"));
+    let error = run_in(golden, "/nowhere/p.toml", "/nowhere/t.jsonl", "json").1.unwrap_err();
     assert!(error.to_string().starts_with("/nowhere/p.toml cannot be read: "), "{error}");
-    let policies = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/one.toml").into();
-    let args = BacktestArgs { policies, trace: "/no\nwhere\u{1b}".into(), output: Format::Json };
-    let error = backtest::run(&args, &mut Vec::new()).unwrap_err();
+    let error = run_in(golden, "one.toml", "/no\nwhere\u{1b}", "json").1.unwrap_err();
     assert!(error.to_string().starts_with("/no\\nwhere\\u001b cannot be read: "), "{error}");
 }
 
@@ -179,7 +185,7 @@ fn summary_counts_denials_by_policy_and_key() {
         )
     };
     let trace: Vec<String> = ["a", "a", "a", "a", "b", "b"].iter().map(|key| check(key)).collect();
-    let (out, error) = backtest(POLICIES, trace.join("\n").as_bytes(), Format::Json);
+    let (out, error) = backtest(POLICIES, trace.join("\n").as_bytes(), "json");
     assert_eq!(error, None);
     let summary: serde_json::Value = serde_json::from_str(&out).unwrap();
     let user = serde_json::json!({
@@ -191,7 +197,7 @@ fn summary_counts_denials_by_policy_and_key() {
         "keys_denied": 1, "most_denied": [{"key": "t", "denied": 1}],
     });
     assert_eq!(summary, serde_json::json!({ "policies": [user, tenant] }));
-    let (table, _) = backtest(POLICIES, trace.join("\n").as_bytes(), Format::Table);
+    let (table, _) = backtest(POLICIES, trace.join("\n").as_bytes(), "table");
     assert!(table.contains("denied elsewhere") && table.contains("\"a\" 2"), "{table}");
 }
 
@@ -207,7 +213,7 @@ fn encodings_and_line_endings_give_the_same_results() {
     let concatenated = plain.replace("\n{", "\n\u{feff}{");
     for text in [plain, windows, concatenated] {
         for trace in [text.clone().into_bytes(), utf16(&text, u16::to_le_bytes), utf16(&text, u16::to_be_bytes)] {
-            assert_eq!(run(POLICIES, &trace, Format::Jsonl), (expected.clone(), Ok(Vec::new())), "{trace:?}");
+            assert_eq!(run(POLICIES, &trace, "jsonl"), (expected.clone(), Ok(Vec::new())), "{trace:?}");
         }
     }
 }
@@ -221,7 +227,7 @@ fn file_that_is_not_text_is_rejected_with_the_cause() {
         (b"\xff\xfe\0\xd8\n\0", "t.jsonl:1: the line is not valid UTF-16; save the file as UTF-8"),
         (&long, "t.jsonl:1: the line is longer than 1048576 bytes"),
     ] {
-        assert_eq!(backtest(POLICIES, trace, Format::Table).1.as_deref(), Some(expected));
+        assert_eq!(backtest(POLICIES, trace, "table").1.as_deref(), Some(expected));
     }
 }
 
@@ -236,7 +242,7 @@ fn exported_numbers_and_nulls_are_read_like_plain_ones() {
         r#""at_us": 1772452800250000.8, "key": "7", "cost": 2"#,
         r#""at_us": "1772452800250001", "key": "7", "cost": "2", "peek": null, "refund": null"#,
     ] {
-        let (out, error) = backtest(POLICIES, format!(r#"{{"policy": "user", {fields}}}"#).as_bytes(), Format::Jsonl);
+        let (out, error) = backtest(POLICIES, format!(r#"{{"policy": "user", {fields}}}"#).as_bytes(), "jsonl");
         assert_eq!((out.trim_end(), error), (expected, None), "{fields}");
     }
 }
@@ -251,15 +257,15 @@ fn check_above_max_cost_is_counted_as_refused_and_charges_nothing() {
         r#"{"at_us": 0, "policy": "user", "key": "k"}"#,
     ];
     let output = |format| backtest(POLICIES, trace.join("\n").as_bytes(), format).0;
-    let results = output(Format::Jsonl);
+    let results = output("jsonl");
     let lines: Vec<&str> = results.lines().collect();
     assert_eq!(lines[1], r#"{"policy":"user","key":"k","allowed":false,"refused":"cost_above_max"}"#);
     assert_eq!((lines[2], lines.len()), (r#"{"allowed":false,"refused":"cost_above_max"}"#, 5));
-    let summary = output(Format::Json);
+    let summary = output("json");
     let user = r#""asked":4,"granted":2,"denied":0,"refused":2,"denied_elsewhere":0,"#;
     let tenant = r#""asked":1,"granted":0,"denied":0,"denied_elsewhere":1,"#;
     assert!(summary.contains(user) && summary.contains(tenant), "{summary}");
-    let table = output(Format::Table).split_whitespace().collect::<Vec<_>>().join(" ");
+    let table = output("table").split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(table.contains("denied refused denied elsewhere") && table.contains("user enforce 4 2 0 2 0 0"), "{table}");
 }
 
@@ -267,7 +273,7 @@ fn check_above_max_cost_is_counted_as_refused_and_charges_nothing() {
 fn times_in_another_unit_show_in_the_summary_and_produce_a_warning() {
     const SECONDS: i64 = 1_772_452_800;
     let replayed = |per_second: i64| {
-        let (table, done) = run(POLICIES, &checks_at(&[SECONDS, SECONDS + 60].map(|s| s * per_second)), Format::Table);
+        let (table, done) = run(POLICIES, &checks_at(&[SECONDS, SECONDS + 60].map(|s| s * per_second)), "table");
         (table.lines().last().unwrap().to_owned(), done.unwrap())
     };
     let right = "2 events in 1m, from 2026-03-02 12:00:00 UTC to 2026-03-02 12:01:00 UTC";
@@ -282,12 +288,12 @@ fn times_in_another_unit_show_in_the_summary_and_produce_a_warning() {
         assert!(warnings.len() == 1 && warnings[0].ends_with(expected), "{warnings:?}");
     }
     let from_zero = checks_at(&[0, SECONDS, SECONDS * 1_000]);
-    assert_eq!(run(POLICIES, &from_zero, Format::Table).1, Ok(Vec::new()));
+    assert_eq!(run(POLICIES, &from_zero, "table").1, Ok(Vec::new()));
 }
 
 #[test]
 fn lines_out_of_order_keep_their_order_and_produce_a_warning() {
-    let replayed = |seconds: [i64; 4]| run(POLICIES, &checks_at(&seconds.map(|s| s * 1_000_000)), Format::Json);
+    let replayed = |seconds: [i64; 4]| run(POLICIES, &checks_at(&seconds.map(|s| s * 1_000_000)), "json");
     let (summary, warnings) = replayed([12, 50, 23, 35]);
     assert!(summary.contains(r#""granted":3,"denied":1,"#), "{summary}");
     let warnings = warnings.unwrap();
@@ -306,7 +312,7 @@ fn raised_capacity_leaves_used_buckets_at_their_level_and_produces_a_warning() {
         r#"{"at_us": 2, "policy": "p", "key": "used", "cost": 0}"#,
         r#"{"at_us": 2, "policy": "p", "key": "unused", "cost": 0}"#,
     ];
-    let (out, warnings) = run(policies, trace.join("\n").as_bytes(), Format::Jsonl);
+    let (out, warnings) = run(policies, trace.join("\n").as_bytes(), "jsonl");
     let lines: Vec<&str> = out.lines().collect();
     assert_eq!(lines[1], r#"{"applied":true}"#);
     assert!(lines[2].contains(r#""remaining":99,"#) && lines[3].contains(r#""remaining":1000,"#), "{out}");
@@ -316,17 +322,17 @@ fn raised_capacity_leaves_used_buckets_at_their_level_and_produces_a_warning() {
 #[test]
 fn summary_counts_forfeits() {
     let trace = b"{\"at_us\": 0, \"forfeit\": true}\n{\"at_us\": 0, \"forfeit\": true}\n";
-    assert!(backtest(POLICIES, trace, Format::Table).0.ends_with(" UTC, with 2 forfeits\n"));
-    assert!(backtest(POLICIES, trace, Format::Json).0.ends_with("],\"forfeits\":2}\n"));
+    assert!(backtest(POLICIES, trace, "table").0.ends_with(" UTC, with 2 forfeits\n"));
+    assert!(backtest(POLICIES, trace, "json").0.ends_with("],\"forfeits\":2}\n"));
 }
 
 #[test]
 fn overrides_of_the_policy_file_apply_until_they_end() {
     let overrides = "[[override]]\npolicy = 'user'\nkey = 'k'\nunlimited = true\nuntil = 1970-01-01T00:00:01Z\n";
     let trace = checks_at(&[0, 0, 0, 1_000_000, 1_000_000, 1_000_000]);
-    let (summary, _) = backtest(&format!("{POLICIES}{overrides}"), &trace, Format::Json);
+    let (summary, _) = backtest(&format!("{POLICIES}{overrides}"), &trace, "json");
     assert!(summary.contains(r#""asked":6,"granted":5,"denied":1,"#), "{summary}");
-    let (_, error) = backtest(&format!("{POLICIES}{}", overrides.replace("user", "usr")), &trace, Format::Json);
+    let (_, error) = backtest(&format!("{POLICIES}{}", overrides.replace("user", "usr")), &trace, "json");
     assert_eq!(error.unwrap(), "p.toml:14: unknown policy \"usr\"; known policies: user, tenant");
 }
 
@@ -338,7 +344,7 @@ fn event_that_its_policy_does_not_support_is_reported_with_its_line() {
         (r#""adjust": {"policy": "usr", "key": "k", "units": -5}"#, "unknown policy \"usr\""),
         (r#""renew": 0"#, "renew must refer to an earlier line"),
     ] {
-        let error = backtest(POLICIES, format!("{{\"at_us\": 0, {event}}}").as_bytes(), Format::Jsonl).1.unwrap();
+        let error = backtest(POLICIES, format!("{{\"at_us\": 0, {event}}}").as_bytes(), "jsonl").1.unwrap();
         assert!(error.starts_with("t.jsonl:1: ") && error.contains(expected), "{event}: {error}");
     }
 }

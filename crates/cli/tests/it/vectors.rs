@@ -4,9 +4,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_cli::backtest::{self, BacktestArgs};
-use quorate_cli::output::Format;
 use serde_json::Value;
+
+use crate::backtest::run_in;
 
 /// Unpacks the vectors into `root`, and returns their folders.
 fn unpack(root: &Path) -> Vec<PathBuf> {
@@ -49,10 +49,7 @@ fn every_trace_produces_the_expected_results() {
     let (root, mut lines) = (tempfile::tempdir().unwrap(), 0);
     for folder in unpack(root.path()) {
         let name = folder.file_name().unwrap().to_str().unwrap();
-        let (policies, trace) = (folder.join("policies.toml"), folder.join("trace.jsonl"));
-        let mut out = Vec::new();
-        let done = backtest::run_with_warnings(&BacktestArgs { policies, trace, output: Format::Jsonl }, &mut out);
-        let out = String::from_utf8(out).unwrap();
+        let (out, done) = run_in(&folder, "policies.toml", "trace.jsonl", "jsonl");
         let got: Vec<Value> = out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let events = fs::read_to_string(folder.join("trace.jsonl")).unwrap();
         let expect = fs::read_to_string(folder.join("expect.jsonl")).unwrap();

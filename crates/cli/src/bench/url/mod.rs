@@ -6,8 +6,8 @@
 //! hold only if each caller has a rate-limit key to itself.
 
 mod service;
-pub mod tally;
-pub mod target;
+pub(crate) mod tally;
+pub(crate) mod target;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,7 +16,7 @@ use std::time::Duration;
 use quorate_client::task;
 use tokio::time::{Instant, timeout};
 
-pub use self::service::{Response, RetryAfter, Service};
+pub(crate) use self::service::{Response, RetryAfter, Service};
 use self::tally::Tally;
 use crate::bench::stop::Stop;
 
@@ -36,18 +36,18 @@ struct Denial {
 
 /// The limits of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct UrlWorkload {
+pub(crate) struct UrlWorkload {
     /// Maximum length of the run.
-    pub duration: Duration,
+    pub(crate) duration: Duration,
     /// Maximum number of requests across all callers.
-    pub requests: Option<u64>,
+    pub(crate) requests: Option<u64>,
     /// Timeout of each request.
-    pub timeout: Duration,
+    pub(crate) timeout: Duration,
 }
 
 /// The state that all callers of a run share.
 #[derive(Debug, Default)]
-pub struct Run {
+pub(crate) struct Run {
     tally: Mutex<Tally>,
     stop: Stop,
     claimed: AtomicU64,
@@ -55,12 +55,12 @@ pub struct Run {
 
 impl Run {
     /// Stops the run. A caller finishes its request in flight; a caller waiting out a `Retry-After` ends at once.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.stop.set();
     }
 
     /// Calls `f` with the results so far, under their lock.
-    pub fn tally<T>(&self, f: impl FnOnce(&mut Tally) -> T) -> T {
+    pub(crate) fn tally<T>(&self, f: impl FnOnce(&mut Tally) -> T) -> T {
         f(&mut self.tally.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -89,7 +89,11 @@ impl Run {
 }
 
 /// Runs one caller per service to completion and returns the elapsed time.
-pub async fn run<S: Service>(run: &Arc<Run>, plan: UrlWorkload, services: impl IntoIterator<Item = S>) -> Duration {
+pub(crate) async fn run<S: Service>(
+    run: &Arc<Run>,
+    plan: UrlWorkload,
+    services: impl IntoIterator<Item = S>,
+) -> Duration {
     let start = Instant::now();
     let spawn = |service| task::spawn(run_caller(Arc::clone(run), plan, service, start + plan.duration));
     let callers: Vec<_> = services.into_iter().map(spawn).collect();

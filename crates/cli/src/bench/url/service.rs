@@ -4,18 +4,18 @@ use std::future::Future;
 use std::time::Duration;
 
 /// The HTTP service under test.
-pub trait Service: Send + 'static {
+pub(crate) trait Service: Send + 'static {
     /// Sends one request. Returns the response, or the kind of failure.
     fn send(&mut self) -> impl Future<Output = Result<Response, &'static str>> + Send;
 }
 
 /// The parts of an HTTP response that the benchmark uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Response {
+pub(crate) struct Response {
     /// The HTTP status code.
-    pub status: u16,
+    pub(crate) status: u16,
     /// The parsed `Retry-After` header, if present.
-    pub retry_after: Option<RetryAfter>,
+    pub(crate) retry_after: Option<RetryAfter>,
 }
 
 impl Response {
@@ -27,7 +27,7 @@ impl Response {
 
 /// A parsed `Retry-After` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RetryAfter {
+pub(crate) enum RetryAfter {
     /// A number of seconds, at least 1.
     Seconds(u64),
     /// An HTTP date, as its distance from the response's `Date`.

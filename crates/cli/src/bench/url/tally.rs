@@ -10,32 +10,32 @@ use crate::bench::tally::latencies;
 
 /// Result counts and latencies of one run.
 #[derive(Debug)]
-pub struct Tally {
+pub(crate) struct Tally {
     /// Response counts by HTTP status.
-    pub statuses: BTreeMap<u16, u64>,
+    pub(crate) statuses: BTreeMap<u16, u64>,
     /// Requests that got no response, by kind of failure.
-    pub failures: BTreeMap<&'static str, u64>,
+    pub(crate) failures: BTreeMap<&'static str, u64>,
     /// Latency of each request that got a response, in nanoseconds.
-    pub latency: Histogram<u64>,
+    pub(crate) latency: Histogram<u64>,
     /// Rejections (429 or 503) without a `Retry-After`.
-    pub without_wait: u64,
+    pub(crate) without_wait: u64,
     /// Rejections whose `Retry-After` is neither a positive number of seconds nor a future date.
-    pub unreadable: u64,
+    pub(crate) unreadable: u64,
     /// Retries sent once `Retry-After` had passed. They should be granted.
-    pub on_time: Probes,
+    pub(crate) on_time: Probes,
     /// Probes sent before the last second of `Retry-After`. They should be rejected.
-    pub early: Probes,
+    pub(crate) early: Probes,
     /// `Retry-After` waits that outlasted the run.
-    pub cut_short: u64,
+    pub(crate) cut_short: u64,
 }
 
 /// Results of the requests that test the accuracy of `Retry-After`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Probes {
+pub(crate) struct Probes {
     /// Requests with the expected result.
-    pub held: u64,
+    pub(crate) held: u64,
     /// Requests with the opposite result.
-    pub broken: u64,
+    pub(crate) broken: u64,
 }
 
 impl Default for Tally {
@@ -77,12 +77,12 @@ impl Tally {
     }
 
     /// Returns the number of requests that got a response.
-    pub fn answered(&self) -> u64 {
+    pub(crate) fn answered(&self) -> u64 {
         self.statuses.values().sum()
     }
 
     /// Returns the number of requests that got no response.
-    pub fn failed(&self) -> u64 {
+    pub(crate) fn failed(&self) -> u64 {
         self.failures.values().sum()
     }
 }

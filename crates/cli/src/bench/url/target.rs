@@ -16,24 +16,24 @@ use tokio::net::TcpStream;
 use super::service::{Response, RetryAfter, Service};
 
 /// The placeholder for the caller's number in the URL and in headers.
-pub const CALLER: &str = "{caller}";
+pub(crate) const CALLER: &str = "{caller}";
 
 /// The request as given on the command line, before `{caller}` is substituted.
 #[derive(Clone, Debug)]
-pub struct Template {
+pub(crate) struct Template {
     /// The URL. `{caller}` is replaced by the caller's number.
-    pub url: String,
+    pub(crate) url: String,
     /// Headers in the form `Name: value`. `{caller}` is replaced by the caller's number.
-    pub headers: Vec<String>,
+    pub(crate) headers: Vec<String>,
     /// The HTTP method.
-    pub method: Method,
+    pub(crate) method: Method,
     /// The request body.
-    pub body: String,
+    pub(crate) body: String,
 }
 
 impl Template {
     /// Returns true if the URL or a header contains `{caller}`, so that each caller sends a different request.
-    pub fn distinguishes_callers(&self) -> bool {
+    pub(crate) fn distinguishes_callers(&self) -> bool {
         std::iter::once(&self.url).chain(&self.headers).any(|text| text.contains(CALLER))
     }
 
@@ -41,7 +41,7 @@ impl Template {
     ///
     /// # Errors
     /// Returns a message if the URL or a header is invalid.
-    pub fn for_caller(&self, caller: usize) -> Result<Target, String> {
+    pub(crate) fn for_caller(&self, caller: usize) -> Result<Target, String> {
         let fill = |text: &str| text.replace(CALLER, &caller.to_string());
         let url = fill(&self.url);
         let uri: Uri = url
@@ -81,7 +81,7 @@ fn header(line: &str) -> Result<(HeaderName, HeaderValue), String> {
 
 /// One caller's request and its connection to the service.
 #[derive(Debug)]
-pub struct Target {
+pub(crate) struct Target {
     address: String,
     path: Uri,
     method: Method,

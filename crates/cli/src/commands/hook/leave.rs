@@ -22,7 +22,7 @@ const ORPHAN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Arguments of `hook leave`.
 #[derive(Debug, Args)]
-pub struct LeaveArgs {
+pub(crate) struct LeaveArgs {
     /// File with the nodes that will go on running; without that file, all will
     #[arg(long, value_name = "FILE")]
     keep_file: PathBuf,

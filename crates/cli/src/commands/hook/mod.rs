@@ -20,7 +20,7 @@ use crate::output::note;
 
 /// The subcommands of `hook`.
 #[derive(Debug, Subcommand)]
-pub enum HookCommand {
+pub(crate) enum HookCommand {
     /// Like `cert`, but succeed without a certificate: the CA may not exist before the release does
     #[command(subcommand)]
     Cert(CertCommand),

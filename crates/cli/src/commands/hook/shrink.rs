@@ -36,7 +36,7 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(285);
 
 /// Arguments of `hook shrink`.
 #[derive(Debug, Args)]
-pub struct ShrinkArgs {
+pub(crate) struct ShrinkArgs {
     /// Nodes that will go on running, as host:port,host:port
     #[arg(long, value_name = "NODES")]
     keep: Nodes,

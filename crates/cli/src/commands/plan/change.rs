@@ -14,8 +14,7 @@ use crate::views::plans::AssignedView;
 
 /// The options of an assignment or its removal.
 #[derive(Debug, Args)]
-#[non_exhaustive]
-pub struct ChangeOptions {
+pub(crate) struct ChangeOptions {
     /// Schedule the change for period-end, or for a time such as 2026-04-15T10:22:00Z or Unix seconds [default: now]
     #[arg(long, value_name = "WHEN", value_parser = parse_at)]
     at: Option<ChangeTime>,

@@ -25,12 +25,10 @@ use crate::views::plans::{AssignmentView, MemberView, PlansView};
 
 /// The subcommands of `plan`. Plans are defined in policy files.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
-pub enum PlanCommand {
+pub(crate) enum PlanCommand {
     /// Assign a key to a plan, replacing its plan and its anchor
     #[command(after_help = "The key keeps its usage, and a larger capacity is available to it at once. \
                             Plans are the [[plan]] tables of `quorate policy apply`.")]
-    #[non_exhaustive]
     Assign {
         /// Key to assign
         key: String,
@@ -45,7 +43,6 @@ pub enum PlanCommand {
         options: ChangeOptions,
     },
     /// Return a key to its policies' own numbers
-    #[non_exhaustive]
     Unassign {
         /// Key whose assignment to end
         key: String,
@@ -57,7 +54,6 @@ pub enum PlanCommand {
     #[command(alias = "list")]
     Ls,
     /// List the assigned keys, with their scheduled changes
-    #[non_exhaustive]
     Members {
         /// List only the keys of this plan
         plan: Option<String>,
@@ -69,7 +65,6 @@ pub enum PlanCommand {
     #[command(after_help = "The file is CSV with the columns key, plan and optionally anchor, or has one JSON object \
                             with those fields per line. It may also be the CSV or JSON of `plan members`, with \
                             its scheduled changes. Keys that it does not name keep their plans.")]
-    #[non_exhaustive]
     Import {
         /// File to read, or - for standard input
         #[arg(value_name = "FILE", required_unless_present = "file")]
@@ -85,7 +80,6 @@ pub enum PlanCommand {
         layout: Layout,
     },
     /// Remove a key's scheduled change
-    #[non_exhaustive]
     Unschedule {
         /// Key whose scheduled change to remove
         key: String,
@@ -100,7 +94,6 @@ pub enum PlanCommand {
         after_help = "Get it before you read the subscription from the billing system. It is valid for an hour, \
                             or until the key's next sync, assignment or removal."
     )]
-    #[non_exhaustive]
     Revision {
         /// Key whose revision to print
         key: String,

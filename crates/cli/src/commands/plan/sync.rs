@@ -15,7 +15,6 @@ use crate::views::plans::{AssignedView, RevisionView};
 
 /// Arguments of `plan sync`.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 // The error for a missing plan ends with the usage, and clap's own would not name `--none`.
 #[command(override_usage = "quorate plan sync [OPTIONS] <KEY> <PLAN|--none>")]
 #[command(group(ArgGroup::new("change").args(["next", "next_none"]).requires("at")))]
@@ -23,7 +22,7 @@ use crate::views::plans::{AssignedView, RevisionView};
     after_help = "Without --next or --next-none, the key loses its scheduled change. The running period ends if \
                         the key loses its plan, or if a new anchor moves the period's bounds."
 )]
-pub struct SyncArgs {
+pub(crate) struct SyncArgs {
     /// Key whose subscription to set
     pub(in crate::commands) key: String,
     /// Name of the plan in force

@@ -25,7 +25,7 @@ use crate::views::policy::CheckedView;
 
 /// The subcommands of `policy`.
 #[derive(Debug, Subcommand)]
-pub enum PolicyCommand {
+pub(crate) enum PolicyCommand {
     /// Apply the policies, plans and overrides in a file; returns once every shard enforces them
     Apply(ApplyArgs),
     /// List the active policies, with the keys and bytes that each holds
@@ -51,7 +51,7 @@ pub enum PolicyCommand {
 /// The policy file argument.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-pub struct FileArgs {
+pub(crate) struct FileArgs {
     /// Policy file, or - for standard input
     #[arg(value_name = "FILE")]
     path: Option<PathBuf>,
@@ -84,7 +84,7 @@ struct ChangeArgs {
 
 /// Arguments of `policy apply`.
 #[derive(Debug, Args)]
-pub struct ApplyArgs {
+pub(crate) struct ApplyArgs {
     #[command(flatten)]
     file: FileArgs,
     /// Also remove every policy that is not in the file; such overrides stay, with a warning
@@ -99,7 +99,7 @@ pub struct ApplyArgs {
 
 /// Arguments of `policy get`.
 #[derive(Debug, Args)]
-pub struct GetArgs {
+pub(crate) struct GetArgs {
     /// Names of the policies to print [default: all]
     names: Vec<String>,
     /// Print them as they were in this policy set; `policy log` lists the sets
@@ -109,14 +109,14 @@ pub struct GetArgs {
 
 /// Arguments of `policy log`.
 #[derive(Debug, Args)]
-pub struct LogArgs {
+pub(crate) struct LogArgs {
     /// Show only the changes to these policies [default: all]
     names: Vec<String>,
 }
 
 /// Arguments of `policy rm`.
 #[derive(Debug, Args)]
-pub struct RmArgs {
+pub(crate) struct RmArgs {
     /// Names of the policies to remove
     #[arg(required = true)]
     names: Vec<String>,
@@ -126,7 +126,7 @@ pub struct RmArgs {
 
 /// Arguments of `policy diff`.
 #[derive(Debug, Args)]
-pub struct DiffArgs {
+pub(crate) struct DiffArgs {
     /// Version of the first policy set, or a policy file as for --file [default: the set before the active one]
     #[arg(value_parser = VersionOrFile::parse)]
     from: Option<VersionOrFile>,
@@ -160,7 +160,7 @@ impl VersionOrFile {
 
 /// Arguments of `policy rollback`.
 #[derive(Debug, Args)]
-pub struct RollbackArgs {
+pub(crate) struct RollbackArgs {
     /// Version of the policy set to restore [default: the one before the active set]
     #[arg(long, value_name = "VERSION", value_parser = whole_in(1..=u64::MAX))]
     to: Option<u64>,
@@ -175,7 +175,7 @@ pub struct RollbackArgs {
 ///
 /// # Errors
 /// Fails if the cluster is unreachable or rejects the request. For an invalid file, the message lists every error.
-pub fn run(global: &Global, command: PolicyCommand) -> Outcome {
+pub(crate) fn run(global: &Global, command: PolicyCommand) -> Outcome {
     match command {
         PolicyCommand::Validate(args) => {
             let file = policies::read_file(args.path())?;

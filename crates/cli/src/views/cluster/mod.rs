@@ -9,25 +9,25 @@ use quorate_client::admin::CreatedCluster;
 use quorate_core::text::escape;
 use serde::Serialize;
 
-pub use self::nodes::NodeView;
+pub(crate) use self::nodes::NodeView;
 pub(crate) use self::nodes::nodes_table;
 pub(crate) use self::shards::{NEARLY_FULL, shards_table};
-pub use self::shards::{ReplicaView, ShardView};
+pub(crate) use self::shards::{ReplicaView, ShardView};
 use crate::output::View;
 use crate::views::hex;
 use crate::views::security::security_tables;
 
 /// A newly initialized cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct InitView {
+pub(crate) struct InitView {
     /// The cluster's ID in hex.
-    pub cluster_id: String,
+    pub(crate) cluster_id: String,
     /// The cluster's name.
-    pub name: String,
+    pub(crate) name: String,
     /// The node IDs, in the order of `--nodes`.
-    pub nodes: Vec<u64>,
+    pub(crate) nodes: Vec<u64>,
     /// The number of shards.
-    pub shards: u32,
+    pub(crate) shards: u32,
 }
 
 impl View for InitView {
@@ -55,28 +55,28 @@ impl From<CreatedCluster> for InitView {
 
 /// The status of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct StatusView {
+pub(crate) struct StatusView {
     /// True if every node is reachable and has no warnings, every shard has a leader and a full set of working
     /// replicas, and no policy or principal was recently refused memory.
-    pub healthy: bool,
+    pub(crate) healthy: bool,
     /// True if the contacted node belongs to a cluster and has heard from it. If false, `nodes` lists only that node.
-    pub in_cluster: bool,
+    pub(crate) in_cluster: bool,
     /// The reasons why the cluster is unhealthy.
-    pub problems: Vec<String>,
+    pub(crate) problems: Vec<String>,
     /// The cluster's ID in hex.
-    pub cluster_id: String,
+    pub(crate) cluster_id: String,
     /// The cluster's name.
-    pub name: String,
+    pub(crate) name: String,
     /// The version of the topology.
-    pub epoch: u64,
+    pub(crate) epoch: u64,
     /// The version of the policy set.
-    pub policy_version: u64,
+    pub(crate) policy_version: u64,
     /// The nodes, sorted by ID.
-    pub nodes: Vec<NodeView>,
+    pub(crate) nodes: Vec<NodeView>,
     /// The control group, shown as shard 0.
-    pub control: Option<ShardView>,
+    pub(crate) control: Option<ShardView>,
     /// The shards, sorted by ID.
-    pub shards: Vec<ShardView>,
+    pub(crate) shards: Vec<ShardView>,
 }
 
 impl StatusView {

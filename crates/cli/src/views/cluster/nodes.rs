@@ -10,53 +10,52 @@ use crate::views::security::SecurityView;
 
 /// The status of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[allow(missing_docs)]
-pub struct NodeView {
-    pub id: u64,
-    pub address: String,
-    pub zone: String,
-    pub reachable: bool,
+pub(crate) struct NodeView {
+    pub(crate) id: u64,
+    pub(crate) address: String,
+    pub(crate) zone: String,
+    pub(crate) reachable: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub problem: String,
-    pub version: String,
-    pub uptime_us: u64,
-    pub leads: u32,
-    pub clock_offset_us: i64,
-    pub log_bytes: u64,
+    pub(crate) problem: String,
+    pub(crate) version: String,
+    pub(crate) uptime_us: u64,
+    pub(crate) leads: u32,
+    pub(crate) clock_offset_us: i64,
+    pub(crate) log_bytes: u64,
     #[serde(serialize_with = "serialize_membership")]
-    pub standing: MembershipState,
+    pub(crate) standing: MembershipState,
     /// The number of shards with a replica on this node.
-    pub replicas: usize,
+    pub(crate) replicas: usize,
     /// The newest cluster version that the node supports.
-    pub commands_version: u32,
+    pub(crate) commands_version: u32,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     /// Recommendations from the node. Unlike warnings, they do not make the cluster unhealthy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub advice: Vec<String>,
+    pub(crate) advice: Vec<String>,
     /// True if the node is shutting down and transferring its leaderships.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub stops: bool,
+    pub(crate) stops: bool,
     /// The cause behind `problem`, unless a node of release 0.1.0 reported it.
     #[serde(skip)]
-    pub unreachable_cause: Option<UnreachableCause>,
+    pub(crate) unreachable_cause: Option<UnreachableCause>,
     /// The entries of `warnings` with their codes. Incomplete if a node of release 0.1.0 reported them.
     #[serde(skip)]
-    pub warning_details: Vec<NodeProblem>,
+    pub(crate) warning_details: Vec<NodeProblem>,
     /// The entries of `advice` with their codes, like `warning_details`.
     #[serde(skip)]
-    pub advice_details: Vec<NodeProblem>,
+    pub(crate) advice_details: Vec<NodeProblem>,
     /// The number of clients on the node that announce no capabilities, or `None` if that is unknown.
-    pub old_clients: Option<u64>,
+    pub(crate) old_clients: Option<u64>,
     /// The state of TLS and authentication, if the node has a certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub security: Option<SecurityView>,
+    pub(crate) security: Option<SecurityView>,
     /// The policies and principals that are at or near their share of a memory budget on this node.
     #[serde(skip)]
-    pub memory_pressure: Vec<MemoryPressure>,
+    pub(crate) memory_pressure: Vec<MemoryPressure>,
     /// The number of entries that `memory_pressure` omits.
     #[serde(skip)]
-    pub memory_pressure_unlisted: u32,
+    pub(crate) memory_pressure_unlisted: u32,
 }
 
 fn serialize_membership<S: Serializer>(standing: &MembershipState, to: S) -> Result<S::Ok, S::Error> {

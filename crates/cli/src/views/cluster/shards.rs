@@ -13,65 +13,63 @@ pub(crate) const NEARLY_FULL: u32 = 80;
 
 /// The status of a shard as reported by its leader or, if it has none, by its most up-to-date replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[allow(missing_docs)]
-pub struct ShardView {
-    pub id: u32,
+pub(crate) struct ShardView {
+    pub(crate) id: u32,
     /// The leader's node ID, or 0 if there is no leader.
-    pub leader: u64,
-    pub term: u64,
-    pub commit_index: u64,
-    pub applied_index: u64,
-    pub log_bytes: u64,
-    pub keys: u64,
+    pub(crate) leader: u64,
+    pub(crate) term: u64,
+    pub(crate) commit_index: u64,
+    pub(crate) applied_index: u64,
+    pub(crate) log_bytes: u64,
+    pub(crate) keys: u64,
     /// The number of keys, as a percentage of the shard's key capacity.
-    pub keys_percent: u32,
+    pub(crate) keys_percent: u32,
     /// The memory used by sliding logs and reservations, as a percentage of their budget.
-    pub sliding_logs_percent: u32,
+    pub(crate) sliding_logs_percent: u32,
     /// The use of the fuller budget of records, in percent: request IDs and idempotency keys, or handles.
-    pub idempotency_percent: u32,
+    pub(crate) idempotency_percent: u32,
     /// The total number of keys of enforced policies that were evicted because the shard was full.
-    pub evicted: u64,
-    pub policy_version: u64,
-    pub replicas: Vec<ReplicaView>,
+    pub(crate) evicted: u64,
+    pub(crate) policy_version: u64,
+    pub(crate) replicas: Vec<ReplicaView>,
     /// The nodes that will hold the shard once its current move completes. Empty if it is not moving.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub moving_to: Vec<u64>,
+    pub(crate) moving_to: Vec<u64>,
     /// The ID of the new shard, while this one is being split.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub splitting_into: Option<u32>,
+    pub(crate) splitting_into: Option<u32>,
     /// The ID of the shard that this one was split from.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub parent: Option<u32>,
+    pub(crate) parent: Option<u32>,
 }
 
 /// The status of a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[allow(missing_docs)]
-pub struct ReplicaView {
-    pub node: u64,
-    pub voter: bool,
-    pub term: u64,
-    pub last_index: u64,
-    pub commit_index: u64,
-    pub applied_index: u64,
-    pub snapshot_index: u64,
-    pub log_bytes: u64,
-    pub keys: u64,
-    pub keys_percent: u32,
-    pub sliding_logs_percent: u32,
-    pub idempotency_percent: u32,
+pub(crate) struct ReplicaView {
+    pub(crate) node: u64,
+    pub(crate) voter: bool,
+    pub(crate) term: u64,
+    pub(crate) last_index: u64,
+    pub(crate) commit_index: u64,
+    pub(crate) applied_index: u64,
+    pub(crate) snapshot_index: u64,
+    pub(crate) log_bytes: u64,
+    pub(crate) keys: u64,
+    pub(crate) keys_percent: u32,
+    pub(crate) sliding_logs_percent: u32,
+    pub(crate) idempotency_percent: u32,
     #[serde(skip)]
-    pub budgets: Vec<BudgetStatus>,
-    pub evicted: u64,
-    pub sessions: u64,
-    pub policy_version: u64,
-    pub stamp_us: i64,
-    pub digest: String,
+    pub(crate) budgets: Vec<BudgetStatus>,
+    pub(crate) evicted: u64,
+    pub(crate) sessions: u64,
+    pub(crate) policy_version: u64,
+    pub(crate) stamp_us: i64,
+    pub(crate) digest: String,
     /// On the leader: the voters that are lagging behind it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub lagging: Vec<u64>,
+    pub(crate) lagging: Vec<u64>,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub problem: String,
+    pub(crate) problem: String,
 }
 
 impl From<&ReplicaStatus> for ReplicaView {

@@ -14,7 +14,7 @@ use serde::{Serialize, Serializer};
 
 pub(crate) use self::history::{DiffView, EditView, HistoryView};
 pub(crate) use self::list::ListView;
-pub use self::options::OptionsView;
+pub(crate) use self::options::OptionsView;
 pub(crate) use self::outcome::{AppliedView, CheckedView, OverrideEditView, ResetView};
 use crate::human::{count, to_the_second};
 use crate::output::{View, columns};
@@ -22,52 +22,51 @@ use crate::views::or_dash;
 
 /// A versioned set of policies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct PolicySetView {
+pub(crate) struct PolicySetView {
     /// The version of the policy set.
-    pub version: u64,
+    pub(crate) version: u64,
     /// The policies, sorted by name.
-    pub policies: Vec<PolicyView>,
+    pub(crate) policies: Vec<PolicyView>,
 }
 
 /// One policy. Parameters that its algorithm does not have are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[allow(missing_docs)]
-pub struct PolicyView {
-    pub name: String,
-    pub id: u32,
-    pub algorithm: &'static str,
+pub(crate) struct PolicyView {
+    pub(crate) name: String,
+    pub(crate) id: u32,
+    pub(crate) algorithm: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub limit: Option<u64>,
+    pub(crate) limit: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub window_us: Option<i64>,
+    pub(crate) window_us: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub capacity: Option<u64>,
+    pub(crate) capacity: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub queue: Option<u64>,
+    pub(crate) queue: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub rate_units: Option<u64>,
+    pub(crate) rate_units: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub rate_period_us: Option<i64>,
+    pub(crate) rate_period_us: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_in_a_file")]
-    pub escrow: Option<Portion>,
+    pub(crate) escrow: Option<Portion>,
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_in_a_file")]
-    pub lease: Option<Portion>,
+    pub(crate) lease: Option<Portion>,
     #[serde(flatten)]
-    pub options: OptionsView,
-    pub mode: &'static str,
+    pub(crate) options: OptionsView,
+    pub(crate) mode: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_cost: Option<u64>,
-    pub on_unavailable: &'static str,
+    pub(crate) max_cost: Option<u64>,
+    pub(crate) on_unavailable: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub share_ppm: Option<u32>,
-    pub on_full: &'static str,
+    pub(crate) share_ppm: Option<u32>,
+    pub(crate) on_full: &'static str,
     /// The number of denials reported as false positives. Set only by `policy get`, which queries the nodes for it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub false_positives: Option<u64>,
-    pub description: String,
+    pub(crate) false_positives: Option<u64>,
+    pub(crate) description: String,
     /// The algorithm's parameters and the options as text, for the table.
     #[serde(skip)]
-    pub summary: String,
+    pub(crate) summary: String,
 }
 
 /// Writes units as a number and a percentage as a string, so that a policy file or a trace accepts the value.
@@ -81,14 +80,14 @@ fn as_in_a_file<S: Serializer>(portion: &Option<Portion>, serializer: S) -> Resu
 
 impl PolicySetView {
     /// Creates a view of `policies`, sorted by name.
-    pub fn of(version: u64, policies: &[PolicyDef]) -> PolicySetView {
+    pub(crate) fn of(version: u64, policies: &[PolicyDef]) -> PolicySetView {
         let mut policies: Vec<PolicyView> = policies.iter().map(PolicyView::from).collect();
         policies.sort_by(|a, b| a.name.cmp(&b.name));
         PolicySetView { version, policies }
     }
 
     /// Adds each policy's count of reported false positives. `reports` is keyed by policy name.
-    pub fn reported(mut self, reports: &BTreeMap<String, u64>) -> PolicySetView {
+    pub(crate) fn reported(mut self, reports: &BTreeMap<String, u64>) -> PolicySetView {
         for policy in &mut self.policies {
             policy.false_positives = Some(reports.get(&policy.name).copied().unwrap_or(0));
         }
@@ -185,35 +184,35 @@ impl View for PolicySetView {
 
 /// The changes that `policy apply`, `policy rollback` or `policy rm` makes to the policies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct ChangesView {
+pub(crate) struct ChangesView {
     /// The version of the policy set after the change. For a dry run, the current version.
-    pub version: u64,
+    pub(crate) version: u64,
     /// True if this was a dry run, which changes nothing.
-    pub dry_run: bool,
+    pub(crate) dry_run: bool,
     /// One entry for each policy in the request and for each pruned policy.
-    pub changes: Vec<ChangeView>,
+    pub(crate) changes: Vec<ChangeView>,
     /// Warnings for the operator, such as state that the change discards.
-    pub warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The change to one policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct ChangeView {
+pub(crate) struct ChangeView {
     /// The policy's name.
-    pub name: String,
+    pub(crate) name: String,
     /// `added`, `changed`, `removed` or `unchanged`.
-    pub change: &'static str,
+    pub(crate) change: &'static str,
     /// For a changed policy: its previous definition.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub before: Option<PolicyView>,
+    pub(crate) before: Option<PolicyView>,
     /// The details for the table: the differences of a changed policy, or the plans of an added one.
     #[serde(skip)]
-    pub differences: String,
+    pub(crate) differences: String,
 }
 
 impl ChangeView {
     /// Creates the view. For a changed policy, `old_and_new` holds its previous and its new definition.
-    pub fn of(name: String, change: &'static str, old_and_new: Option<(&PolicyDef, &PolicyDef)>) -> ChangeView {
+    pub(crate) fn of(name: String, change: &'static str, old_and_new: Option<(&PolicyDef, &PolicyDef)>) -> ChangeView {
         let differences = old_and_new.map(|(old, updated)| differences(old, updated)).unwrap_or_default();
         ChangeView { name, change, before: old_and_new.map(|(old, _)| old.into()), differences }
     }
@@ -314,26 +313,26 @@ impl View for ChangesView {
 
 /// The recent policy changes, by name only.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct LogView {
+pub(crate) struct LogView {
     /// The recent changes, newest first.
-    pub changes: Vec<RecordView>,
+    pub(crate) changes: Vec<RecordView>,
 }
 
 /// One entry of the policy log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct RecordView {
+pub(crate) struct RecordView {
     /// The version of the policy set that the change produced.
-    pub version: u64,
+    pub(crate) version: u64,
     /// The time of the request on the cluster's clock, in microseconds since the Unix epoch.
-    pub at_us: i64,
+    pub(crate) at_us: i64,
     /// The names of the added policies.
-    pub added: Vec<String>,
+    pub(crate) added: Vec<String>,
     /// The names of the changed policies.
-    pub changed: Vec<String>,
+    pub(crate) changed: Vec<String>,
     /// The names of the removed policies.
-    pub removed: Vec<String>,
+    pub(crate) removed: Vec<String>,
     /// The number of affected policies that the lists omit.
-    pub unlisted: u32,
+    pub(crate) unlisted: u32,
 }
 
 impl From<PolicyRecord> for RecordView {
@@ -362,11 +361,11 @@ impl View for LogView {
 
 /// The policies of a valid file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct ValidView {
+pub(crate) struct ValidView {
     /// The file's display name.
-    pub file: String,
+    pub(crate) file: String,
     /// The policies in the file.
-    pub policies: Vec<PolicyView>,
+    pub(crate) policies: Vec<PolicyView>,
 }
 
 impl ValidView {

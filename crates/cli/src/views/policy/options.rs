@@ -5,27 +5,25 @@ use serde::{Serialize, Serializer};
 
 /// A policy's options other than `escrow` and `lease`, named as in a policy file. One that is not set is `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[allow(missing_docs)]
-#[non_exhaustive]
-pub struct OptionsView {
+pub(crate) struct OptionsView {
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub calendar: Option<&'static str>,
+    pub(crate) calendar: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub timezone: Option<String>,
+    pub(crate) timezone: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub starts_on: Option<String>,
+    pub(crate) starts_on: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     anchor: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     align: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub ttl_us: Option<i64>,
+    pub(crate) ttl_us: Option<i64>,
     #[serde(skip)]
-    pub caller_limit: Option<bool>,
+    pub(crate) caller_limit: Option<bool>,
     #[serde(skip)]
-    pub block_for_us: Option<i64>,
+    pub(crate) block_for_us: Option<i64>,
     #[serde(skip)]
-    pub track_keys: Option<bool>,
+    pub(crate) track_keys: Option<bool>,
     /// The last three, and every later option.
     #[serde(flatten, serialize_with = "as_fields")]
     others: Vec<(&'static str, SettingValue)>,
