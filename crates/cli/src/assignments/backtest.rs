@@ -14,7 +14,7 @@ pub(crate) struct BacktestLayout {
     /// Column that holds the plan [default: plan]
     #[arg(long, value_name = "COLUMN", requires = "assignments", help_heading = HEADING)]
     assignments_plan: Option<String>,
-    /// Column that holds the original billing anchor [default: the one with "anchor" in its name]
+    /// Column that holds the original billing anchor [default: anchor, billing_anchor or billing_cycle_anchor]
     #[arg(long, value_name = "COLUMN", requires = "assignments", help_heading = HEADING)]
     anchor: Option<String>,
     /// Read no column as the anchor

@@ -14,32 +14,9 @@ const FLAGS: &str =
 /// The indexes in [`FIELDS`] of the anchor, and of the first field of a scheduled change.
 const ANCHOR: usize = 2;
 const SCHEDULED_AT: usize = 3;
-/// The words by which a name such as `old_anchor` says that its column does not hold the present anchor.
-const OTHER_ANCHOR_WORDS: &[&str] = &[
-    "archived",
-    "backup",
-    "bak",
-    "before",
-    "changed",
-    "created",
-    "deprecated",
-    "former",
-    "future",
-    "last",
-    "legacy",
-    "modified",
-    "next",
-    "obsolete",
-    "old",
-    "past",
-    "pending",
-    "prev",
-    "previous",
-    "prior",
-    "proposed",
-    "updated",
-    "was",
-];
+/// The other names of the anchor's column, if there is none called `anchor`. Stripe's is `billing_cycle_anchor`.
+const ANCHOR_NAMES: [&str; 5] =
+    ["anchor_utc", "billing_anchor", "billing_anchor_utc", "billing_cycle_anchor", "billing_cycle_anchor_utc"];
 
 /// Returns the file's name for each of [`FIELDS`], and the number of leading ones that it must have.
 fn select(fields: &[Sampled], layout: &Layout, out: &mut Collector<'_>) -> Result<(Values, usize), FileError> {
@@ -66,42 +43,31 @@ fn select(fields: &[Sampled], layout: &Layout, out: &mut Collector<'_>) -> Resul
         unused.retain(|field| !is_filtered(&field.name) || is_named_like_anchor(field));
         if let Some(anchor) = find_anchor(&unused, out)? {
             wanted[2] = anchor;
-        } else {
-            out.ignores_anchor_column = unused.iter().any(|field| is_named_like_anchor(field));
         }
     }
     out.anchors_are_utc = wanted[2].to_lowercase().contains("utc");
     Ok((wanted, 2 + usize::from(layout.anchor.is_some())))
 }
 
-/// Returns the one of the `unused` fields that holds the anchor under a name such as `billing_cycle_anchor`.
+/// Returns the one of the `unused` fields that has one of [`ANCHOR_NAMES`]. Fails if another field could be the anchor,
+/// because both reading and ignoring it by mistake would move the keys' billing periods.
 fn find_anchor(unused: &[&Sampled], out: &mut Collector<'_>) -> Result<Option<String>, FileError> {
     let list = |fields: &[&Sampled]| listed(fields.iter().map(|field| &*field.name));
-    let has_times = |field: &Sampled| field.values.iter().any(|value| names::is_time(value));
-    let mut found = unused.to_vec();
-    found.retain(|field| is_named_like_anchor(field));
-    if found.iter().any(|field| has_times(field)) {
-        found.retain(|field| has_times(field));
-    } else {
-        found.retain(|field| field.values.iter().all(|value| is_absent(value)));
+    let mut similar = unused.to_vec();
+    similar.retain(|field| is_named_like_anchor(field));
+    let mut known = similar.clone();
+    known.retain(|field| ANCHOR_NAMES.iter().any(|name| names::is(&field.name, name)));
+    if let [only] = known[..] {
+        return Ok(Some(only.name.clone()));
     }
-    if found.iter().all(|field| names_other_anchor(&field.name)) {
-        found.clear();
+    if !similar.is_empty() {
+        return Err(out.bad_columns(format!(
+            "the anchor could be in {}; name its column with --anchor, or pass --no-anchor to give the keys no anchors",
+            list(&similar)
+        )));
     }
-    match found[..] {
-        [] if unused.is_empty() => {}
-        [] => out.warn(&format!("no anchor column was found, and these are ignored: {}; {FLAGS}", list(unused))),
-        [only] => {
-            let name = quoted(&only.name);
-            out.warn(&format!("the column {name} is read as the anchor; `plan import` confirms that with --anchor, and ignores it with --no-anchor"));
-            return Ok(Some(only.name.clone()));
-        }
-        _ => {
-            return Err(out.bad_columns(format!(
-                "several columns could be the anchor: {}; {FLAGS} or --no-anchor",
-                list(&found)
-            )));
-        }
+    if !unused.is_empty() {
+        out.warn(&format!("no anchor column was found, and these are ignored: {}; {FLAGS}", list(unused)));
     }
     Ok(None)
 }
@@ -110,47 +76,34 @@ fn is_named_like_anchor(field: &Sampled) -> bool {
     field.name.to_lowercase().contains("anchor")
 }
 
-fn names_other_anchor(name: &str) -> bool {
-    let mut words = String::new();
-    let mut follows_lowercase = false;
-    for character in name.chars() {
-        if follows_lowercase && character.is_uppercase() {
-            words.push(' ');
-        }
-        follows_lowercase = character.is_lowercase();
-        words.extend(character.to_lowercase());
+/// Clears the values that `layout` says to ignore. `has_field` tells whether the file has the field at an index.
+///
+/// Fails if the row has a value of a scheduled change, but the file lacks the column of its time or has only that one.
+/// Such a column may be the user's own, and a time alone would cancel the row's plan.
+fn clear_ignored(
+    values: &mut Values,
+    layout: &Layout,
+    has_field: impl Fn(usize) -> bool,
+    out: &Collector<'_>,
+) -> Result<(), FileError> {
+    if layout.no_anchor {
+        values[ANCHOR].clear();
     }
-    words.replace("anchor", " ").split(|c: char| !c.is_alphabetic()).any(|word| OTHER_ANCHOR_WORDS.contains(&word))
-}
-
-/// Clears the values of columns that have a name of [`FIELDS`], but are the user's own.
-struct OwnColumns<'a> {
-    layout: &'a Layout,
-    has_warned: bool,
-}
-
-impl OwnColumns<'_> {
-    /// `has_field` tells whether the file has the field at an index. A time alone would cancel the row's plan, so a
-    /// scheduled change needs the column of its time and one more.
-    fn clear(&mut self, values: &mut Values, has_field: impl Fn(usize) -> bool, out: &mut Collector<'_>) {
-        if self.layout.no_anchor {
-            values[ANCHOR].clear();
-        }
-        let is_change = has_field(SCHEDULED_AT) && (SCHEDULED_AT + 1..FIELDS.len()).any(has_field);
-        if self.layout.scheduled || (is_change && !self.layout.no_scheduled) {
-            return;
-        }
-        for (name, value) in FIELDS.iter().zip(values).skip(SCHEDULED_AT) {
-            if !is_absent(value) && !self.layout.no_scheduled && !self.has_warned {
-                self.has_warned = true;
-                out.warn(&format!(
-                    "the column {name} is ignored; a scheduled change needs both scheduled_at and scheduled_plan, or \
-                     --scheduled for cancellations"
-                ));
-            }
-            value.clear();
-        }
+    if layout.no_scheduled {
+        values[SCHEDULED_AT..].iter_mut().for_each(String::clear);
     }
+    let Some(index) = (SCHEDULED_AT..FIELDS.len()).find(|index| !is_absent(&values[*index])) else { return Ok(()) };
+    if layout.scheduled || has_field(SCHEDULED_AT) && (SCHEDULED_AT + 1..FIELDS.len()).any(has_field) {
+        return Ok(());
+    }
+    let remedy = match index {
+        SCHEDULED_AT => "pass --scheduled to cancel the plans at those times",
+        _ => "add the column scheduled_at",
+    };
+    Err(out.bad_columns(format!(
+        "the column {} alone is no scheduled change; {remedy}, or ignore it with --no-scheduled",
+        FIELDS[index]
+    )))
 }
 
 pub(super) fn read_table(
@@ -175,7 +128,6 @@ pub(super) fn read_table(
         }
     });
     let mut rows = rows.map_err(|error| out.unreadable(error))?;
-    let mut own_columns = OwnColumns { layout, has_warned: false };
     // `plan members` writes all columns, and quotes spaces only if the key has them.
     let is_export = places.iter().all(Option::is_some);
     while let Some(kind) = rows.advance(|line| is_row(out, line)).map_err(|error| out.unreadable(error))? {
@@ -191,7 +143,7 @@ pub(super) fn read_table(
             if !out.filter.admits(filtered.iter().map(|place| rows.cell(*place))) {
                 continue;
             }
-            own_columns.clear(values, |index| places[index].is_some(), out);
+            clear_ignored(values, layout, |index| places[index].is_some(), out)?;
             let has_spaces = places[0].is_some_and(|place| rows.exact_cell(place) != rows.cell(place));
             if has_spaces && !is_export && !layout.trim_keys {
                 let key = quoted(&values[0]);
@@ -255,7 +207,6 @@ pub(super) fn read_json(
     let filtered = layout.conditions.iter().map(|it| it.column.clone());
     let (mut picker, mut line) = (Picker::new(wanted.into_iter().chain(filtered)), Line::default());
     let mut picked = vec![String::new(); picker.wanted.len()];
-    let mut own_columns = OwnColumns { layout, has_warned: false };
     let is_sampled = FIELDS.map(|name| fields.iter().any(|field| names::is(&field.name, name)));
     while lines.next_into(&mut line).map_err(|error| out.unreadable(error))? {
         let mut values = members(&mut picker, &line, &mut picked);
@@ -263,7 +214,7 @@ pub(super) fn read_json(
             if !out.filter.admits(picked[FIELDS.len()..].iter().map(String::as_str)) {
                 continue;
             }
-            own_columns.clear(values, |index| is_sampled[index] || picker.wanted[index].was_seen, out);
+            clear_ignored(values, layout, |index| is_sampled[index] || picker.wanted[index].was_seen, out)?;
         }
         out.add(&line, values);
     }

@@ -42,7 +42,7 @@ pub(crate) struct Layout {
     /// Column that holds the plan [default: plan]
     #[arg(long, value_name = "COLUMN")]
     plan: Option<String>,
-    /// Column that holds the original billing anchor [default: the one with "anchor" in its name]
+    /// Column that holds the original billing anchor [default: anchor, billing_anchor or billing_cycle_anchor]
     #[arg(long, value_name = "COLUMN")]
     anchor: Option<String>,
     /// Read no column as the anchor
@@ -117,8 +117,6 @@ pub(crate) struct File {
     /// The rows, whose keys are distinct.
     pub(crate) rows: Vec<Row>,
     pub(crate) warnings: Vec<String>,
-    /// True if no column is read as the anchor, although one is named like it and the user has not ruled that out.
-    pub(crate) ignores_anchor_column: bool,
 }
 
 /// Reads the file at `path`, or standard input for `-`. `plans` are the valid names, and `defs` give their time zones.

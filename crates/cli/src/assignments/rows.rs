@@ -33,7 +33,6 @@ pub(super) struct Collector<'a> {
     times: Times,
     /// True if the name of the anchors' column says UTC, until that has caused a warning.
     pub(super) anchors_are_utc: bool,
-    pub(super) ignores_anchor_column: bool,
     pub(super) filter: Filter,
     has_guessed_key: bool,
     rows: Vec<Row>,
@@ -54,7 +53,6 @@ impl<'a> Collector<'a> {
             policies,
             times: Times { dates: Dates::new(layout.date_order), unit: layout.time_unit },
             anchors_are_utc: false,
-            ignores_anchor_column: false,
             filter: Filter::new(layout.conditions.clone()),
             has_guessed_key: false,
             rows: Vec::new(),
@@ -140,11 +138,7 @@ impl<'a> Collector<'a> {
             return Err(FileError::Empty { file: self.file });
         }
         self.rows.sort_unstable_by_key(|row| row.line);
-        Ok(File {
-            rows: self.rows,
-            warnings: [self.file_warnings, self.row_warnings.lines()].concat(),
-            ignores_anchor_column: self.ignores_anchor_column,
-        })
+        Ok(File { rows: self.rows, warnings: [self.file_warnings, self.row_warnings.lines()].concat() })
     }
 
     fn insert(&mut self, line: u64, values: &Values) -> Result<(), RowError> {

@@ -73,7 +73,10 @@ fn files_that_could_lose_rows_or_anchors_are_refused() {
         ("key,plan,note\na,pro,\"x\nb,pro,5\"\n", "f:2: a quoted cell does not end"),
         ("note,key,plan\n\"x,a,pro\n\"y\",b,pro\n", "f:2: a quoted cell does not end"),
         ("key,plan\na,pro\nTotal\n", "f:3: the row \"Total\" has only 1 of the header's 2 cells"),
-        ("key,plan,old_anchor,new_anchor\na,pro,2026-01-01,2026-01-02", "f: several columns could be the anchor"),
+        (
+            "key,plan,old_anchor,new_anchor\na,pro,2026-01-01,2026-01-02",
+            "f: the anchor could be in \"old_anchor\", \"new_anchor\"",
+        ),
         ("key,plan,anchor\na,pro,13/1/26\nb,pro,1/13/26", "f:3: invalid anchor \"1/13/26\": it has its day and"),
         ("key,plan,scheduled_plan,scheduled_at\na,pro,free", "f:2: the scheduled change has no time"),
         ("key,plan,scheduled_at,scheduled_plan\na,,2030-01-01", "f:2: the key \"a\" has no plan"),
@@ -143,19 +146,32 @@ fn anchor_gets_a_warning_only_if_its_zone_matters() {
 }
 
 #[test]
-fn columns_of_the_users_own_are_ignored_with_a_warning() {
-    let times =
-        ["scheduled_at", "Scheduled At", "scheduled_anchor", "old_anchor", "prevBillingAnchor", "anchor_updated_at"];
-    let others = [("scheduled_plan", "free"), ("scheduled_end_period", "soon")];
-    for (name, value) in times.map(|name| (name, "2026-03-01")).into_iter().chain(others) {
+fn ambiguous_column_is_refused_until_a_flag_settles_it() {
+    let anchors = ["old_anchor", "prevBillingAnchor", "anchor_updated_at", "household_anchor"];
+    let anchors = anchors.map(|name| (name, "2026-03-01", "--no-anchor"));
+    let schedules = [
+        ("scheduled_at", "2026-03-01"),
+        ("Scheduled At", "2026-03-01"),
+        ("scheduled_anchor", "2026-03-01"),
+        ("scheduled_plan", "free"),
+        ("scheduled_end_period", "soon"),
+    ];
+    for (name, value, flag) in anchors.into_iter().chain(schedules.map(|(name, value)| (name, value, "--no-scheduled")))
+    {
         let json = format!(r#"{{"key":"a","plan":"pro","{name}":"{value}"}}"#);
         for text in [format!("key,plan,{name}\na,pro,{value}"), json] {
-            let file = read_with(&text, &Layout::default()).unwrap();
+            assert!(error(&text).contains(flag), "{}", error(&text));
+            let layout = Layout {
+                no_anchor: flag == "--no-anchor",
+                no_scheduled: flag == "--no-scheduled",
+                ..Layout::default()
+            };
+            let file = read_with(&text, &layout).unwrap();
             assert_eq!(described(&file), ["a/pro/"], "{text}");
-            assert!(file.rows[0].scheduled.is_none(), "{text}");
-            assert!(matches!(&file.warnings[..], [only] if only.contains("ignored")), "{file:?}");
+            assert!(file.rows[0].scheduled.is_none() && file.warnings.is_empty(), "{file:?}");
         }
     }
+    assert_eq!(rows("key,plan,scheduled_at\na,pro,"), ["a/pro/"]);
 }
 
 #[test]
@@ -170,28 +186,21 @@ fn flags_decide_whether_a_row_schedules_a_change() {
 }
 
 #[test]
-fn ignored_anchor_column_is_reported_unless_the_anchors_are_settled() {
-    for (text, expected) in [
-        ("key,plan,next_billing_anchor\na,pro,2026-03-01", true),
-        ("key,plan,Anchor Day\na,pro,first", true),
-        (r#"{"key":"a","plan":"pro","lastAnchor":null}"#, true),
-        ("key,plan,anchor,old_anchor\na,pro,,2026-03-01", false),
-        ("key,plan,billing_anchor\na,pro,", false),
-        ("key,plan,note\na,pro,x", false),
-    ] {
-        let ignores =
-            |no_anchor| read_with(text, &Layout { no_anchor, ..Layout::default() }).unwrap().ignores_anchor_column;
-        assert_eq!([ignores(false), ignores(true)], [expected, false], "{text}");
+fn anchor_is_read_from_a_column_with_a_known_name() {
+    for columns in ["anchor,billing_anchor", "billing_cycle_anchor,old_anchor", "Billing Anchor (UTC),next_anchor"] {
+        let file = read_with(format!("key,plan,{columns}\na,pro,2026-03-15,2026-04-01"), &Layout::default()).unwrap();
+        assert_eq!((described(&file), file.warnings.len()), (vec!["a/pro/2026-03-15T00:00:00".to_owned()], 0));
     }
+    assert!(error("key,plan,billing_anchor,billing_cycle_anchor\na,pro,,").contains("--anchor"));
 }
 
 #[test]
-fn guessed_anchor_and_quoted_spaces_get_warnings_and_flags() {
-    let text = "key,plan,household_anchor\n\"K1 \",pro,2026-03-15";
+fn quoted_spaces_are_kept_with_a_warning_unless_keys_are_trimmed() {
+    let text = "key,plan\n\"K1 \",pro";
     let file = read_with(text, &Layout::default()).unwrap();
-    assert_eq!(described(&file), ["K1 /pro/2026-03-15T00:00:00"]);
-    assert!(file.warnings[0].contains("--no-anchor") && file.warnings[1].contains("--trim-keys"), "{file:?}");
-    let file = read_with(text, &Layout { no_anchor: true, trim_keys: true, ..Layout::default() }).unwrap();
+    assert_eq!(described(&file), ["K1 /pro/"]);
+    assert!(file.warnings[0].contains("--trim-keys"), "{file:?}");
+    let file = read_with(text, &Layout { trim_keys: true, ..Layout::default() }).unwrap();
     assert_eq!((described(&file), file.warnings.len()), (vec!["K1/pro/".to_owned()], 0));
 }
 

@@ -25,11 +25,8 @@ pub(super) async fn run(admin: &Admin, path: &Path, layout: &Layout, dry_run: bo
         |failure: Failure| Failure { message: format!("{}; nothing was changed", failure.message), ..failure };
     let plans = Vec::from_iter(admin.plan_list().await?.into_iter().map(|plan| plan.name));
     let file = assignments::read(path, layout, &plans, &zones::policies(admin, None).await);
-    let mut file = file.map_err(Failure::failed).map_err(unchanged)?;
+    let file = file.map_err(Failure::failed).map_err(unchanged)?;
     warn(file.warnings);
-    if file.ignores_anchor_column {
-        Box::pin(keep_anchors(admin, &mut file.rows)).await.map_err(unchanged)?;
-    }
     let name = policies::name(path);
     let mut tally = Box::pin(foresee(admin, &name, &file.rows, dry_run)).await.map_err(unchanged)?;
     let mut outcome = Ok(());
@@ -45,18 +42,6 @@ fn warn(warnings: impl IntoIterator<Item = String>) {
     for warning in warnings {
         note(&format!("quorate: warning: {warning}"));
     }
-}
-
-/// Gives each row without an anchor the one that its key has.
-async fn keep_anchors(admin: &Admin, rows: &mut [Row]) -> Result<(), Failure> {
-    let effects = effects::from_listing(admin, rows).await?;
-    let anchors = Vec::from_iter(effects.map(|effect| effect.previous.assignment?.anchor));
-    for (row, anchor) in rows.iter_mut().zip(anchors) {
-        if let Some(assignment) = &mut row.assignment {
-            assignment.anchor = assignment.anchor.or(anchor);
-        }
-    }
-    Ok(())
 }
 
 /// Fails if the cluster would refuse any of `rows`. For a `dry_run`, the tally is complete.
