@@ -138,8 +138,8 @@ pub(crate) fn option_warnings(policy: &PolicyDef) -> Vec<String> {
     } else if let Some(recovery) = slow_recovery(&policy.algorithm).filter(|_| escrow > 0) {
         warnings.push(format!(
             "policy {} has an escrow and {recovery}, so a crash has a lasting cost: a leader's crash under traffic takes \
-             {} of {} from every key of its shard, and repeated crashes take up to {} from an unused key (more below \
-             cluster version 4); remove the escrow if every key must get its whole {field}",
+             {} of {} from every key of its shard, and repeated crashes take up to {} from an unused key; \
+             remove the escrow if every key must get its whole {field}",
             policy.name,
             count(escrow),
             count(limit),

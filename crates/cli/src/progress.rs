@@ -138,7 +138,7 @@ mod tests {
     use quorate_proto::v1::node::Standing::{Leaving, Member};
 
     use super::*;
-    use crate::views::fixtures::{kill, set_standing, status, view};
+    use crate::views::fixtures::{kill, set_standing, status, view, warn};
 
     fn pending(what: &str) -> Progress {
         Progress::Pending(what.into())
@@ -184,7 +184,8 @@ mod tests {
         let (mut tracker, mut seen) = (RemovalTracker::new(3), status(4, &[&[1, 2, 3]]));
         let mut poll = |off| {
             let candidate = seen.nodes.iter_mut().find(|node| node.id == 4).unwrap();
-            candidate.warnings = vec![format!("its clock is {off} s off the cluster's; check time synchronization")];
+            (candidate.warnings, candidate.warning_details) = (Vec::new(), Vec::new());
+            warn(candidate, &format!("its clock is {off} s off the cluster's"), "check time synchronization");
             tracker.progress(&view(seen.clone()))
         };
         assert_eq!(poll(3), pending("n3 still holds 1 replica"));

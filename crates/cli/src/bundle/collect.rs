@@ -135,12 +135,9 @@ fn add_nodes(bundle: &mut Bundle, mut reports: Vec<Report>) {
         let directory = directory(node.id.0, &node.address);
         bundle.add(format!("{directory}/settings.toml"), report.settings.iter().map(setting_line).collect());
         bundle.add(format!("{directory}/metrics.txt"), escape::lines(&report.metrics).into_owned());
-        // A node of an earlier release reports neither, and an empty file would claim that it has had no warnings.
-        if !report.build.is_empty() {
-            let build = [format!("build: {}", report.build), format!("platform: {}", report.platform)];
-            bundle.add(format!("{directory}/build.txt"), escaped_lines(&build));
-            bundle.add(format!("{directory}/warnings.txt"), escaped_lines(&report.warnings));
-        }
+        let build = [format!("build: {}", report.build), format!("platform: {}", report.platform)];
+        bundle.add(format!("{directory}/build.txt"), escaped_lines(&build));
+        bundle.add(format!("{directory}/warnings.txt"), escaped_lines(&report.warnings));
     }
 }
 

@@ -291,7 +291,7 @@ fn removal_plan(status: &StatusView, node: &NodeView, replacement: Option<&NodeV
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::views::fixtures::{kill, status, view};
+    use crate::views::fixtures::{kill, status, view, warn};
 
     #[test]
     fn confirmation_prompt_describes_the_consequences() {
@@ -318,7 +318,7 @@ mod tests {
             "{plan}"
         );
         let mut with_warning = status(5, &[&[1, 2, 3]]);
-        with_warning.nodes[0].warnings = vec!["its disk is slow; replace it".into()];
+        warn(&mut with_warning.nodes[0], "its disk is slow", "replace it");
         let with_warning = view(with_warning);
         let plan = removal_plan(&with_warning, &with_warning.nodes[2], Some(&with_warning.nodes[4]));
         let expected =

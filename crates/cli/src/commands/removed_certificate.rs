@@ -56,7 +56,7 @@ impl CertificateOptions {
     ) -> Result<NodeCertificate, Failure> {
         let certificate = self.decide(status, node, waits)?;
         if matches!(certificate, NodeCertificate::Revoked(_)) {
-            // This fails as the revocation would if the cluster version is too low.
+            // This fails as the revocation would if the cluster does not serve it, before anything is removed.
             connect::admin(global)?.cert_list_revoked().await?;
         }
         Ok(certificate)

@@ -27,7 +27,6 @@ struct ResetView {
     policy: String,
     key: String,
     reset: bool,
-    /// Absent below cluster version 3.
     #[serde(skip_serializing_if = "Option::is_none")]
     had_state: Option<bool>,
     /// The recorded total that was cleared, if there was one.

@@ -127,10 +127,7 @@ async fn save_once(global: &Global, args: &SaveArgs, interrupted: impl Future<Ou
     };
     destination.persist(new)?;
     show(global.output, &view)?;
-    // Nodes of earlier releases keep no record of backups.
-    if let Err(error) = admin.snapshot_confirm().await
-        && error.kind() != ErrorKind::Protocol
-    {
+    if let Err(error) = admin.snapshot_confirm().await {
         note(&format!("quorate: warning: the backup is saved, but the cluster's metrics may not show it: {error}"));
     }
     if let Some(keep) = args.keep {
@@ -260,9 +257,12 @@ mod tests {
     fn inspect_shows_the_cluster_version_that_a_restore_needs() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("backup");
-        let (old, new) = ("2, which every release supports", "3, which the quorated that restores it must support");
+        let (old, new) = (
+            "2, which the quorated that restores it must support",
+            "3, which the quorated that restores it must support",
+        );
         for (control, shard_version, version, text) in [
-            (control_state(1), 2, Some(1), "1, which every release supports"),
+            (control_state(1), 2, Some(1), "1, which the quorated that restores it must support"),
             (control_state(2), 2, Some(2), old),
             (control_state(3), 2, Some(3), new),
             (control_state(2), 3, Some(3), new),

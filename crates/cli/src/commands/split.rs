@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::admin::{Admin, ClusterStatus, ShardStatus};
+use quorate_client::admin::{Admin, ShardStatus};
 use quorate_core::text::number::whole_in;
 use quorate_core::{ShardId, caps};
 use tokio::time::{Instant, sleep};
@@ -17,8 +17,6 @@ use crate::output::{note, show};
 use crate::views::shard::{ReshardView, SplitView};
 use crate::{connect, duration};
 
-/// The first cluster version with splits.
-const SPLITS_VERSION: u32 = 4;
 /// The delay before `reshard` tries a split again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const PERMANENT: &str =
@@ -53,7 +51,6 @@ pub(super) async fn split(global: &Global, SplitArgs { shard, consent }: SplitAr
     if status.shards.iter().all(|known| known.id != shard) {
         return Err(Failure::new(Code::NotFound, format!("there is no shard {}; see `quorate shard ls`", shard.0)));
     }
-    ensure_allowed(&status)?;
     consent.ensure_possible()?;
     consent.ask(&name, &format!("shard {} will be split in two. {PERMANENT}", shard.0))?;
     admin.shard_split(shard, status.next_shard()).await?;
@@ -71,7 +68,6 @@ pub(super) async fn reshard(global: &Global, ReshardArgs { shards, wait, consent
         return Err(Failure::new(Code::Conflict, problem));
     }
     if wanted > previous_shards {
-        ensure_allowed(&status)?;
         consent.ensure_possible()?;
         consent.ask(&name, &format!("the shard count will rise from {previous_shards} to {wanted}. {PERMANENT}"))?;
     }
@@ -123,15 +119,4 @@ fn next_to_split(shards: &[ShardStatus]) -> Option<ShardId> {
 fn is_transient(failure: &Failure) -> bool {
     failure.may_be_done
         || matches!(failure.code, Code::Conflict | Code::NoLeader | Code::Unreachable | Code::Unfinished)
-}
-
-fn ensure_allowed(status: &ClusterStatus) -> Result<(), Failure> {
-    let version = status.cluster_version;
-    let problem = || {
-        format!(
-            "splitting shards needs cluster version {SPLITS_VERSION}, but the cluster is at {version}; run `quorate cluster \
-             upgrade` once all nodes support it"
-        )
-    };
-    if version < SPLITS_VERSION { Err(Failure::new(Code::Conflict, problem())) } else { Ok(()) }
 }

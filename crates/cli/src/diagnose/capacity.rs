@@ -1,8 +1,8 @@
 //! Advice about shards that are nearly full although no policy is named as the cause: many small ones fill them
-//! together, or their nodes run a release that reports no shares.
+//! together.
 
 use quorate_client::admin::MemoryBudget;
-use quorate_core::{Budget, ShardId, ShardVersion};
+use quorate_core::ShardId;
 
 use super::wording::{evictions, group_names};
 use crate::human::{bytes, count};
@@ -41,18 +41,7 @@ pub(super) fn nearly_full_shards(status: &StatusView) -> impl Iterator<Item = Pr
 /// Returns the most of `budget` that one shard can hold, however much memory its nodes have.
 pub(super) fn cap(status: &StatusView, budget: MemoryBudget) -> u64 {
     let mut reports = status.shards.iter().flat_map(|shard| &shard.replicas).flat_map(|replica| &replica.budgets);
-    if let Some(report) = reports.find(|report| report.budget == budget) {
-        return report.cap;
-    }
-    // Releases that report no budgets have the caps of the first version.
-    let version = ShardVersion::FIRST;
-    match budget {
-        MemoryBudget::Keys => Budget::Keys.cap_at(version),
-        MemoryBudget::Bytes => Budget::LogBytes.cap_at(version),
-        MemoryBudget::IdempotencyKeys => Budget::IdempotencyKeys.cap_at(version),
-        MemoryBudget::Handles => Budget::Handles.cap_at(version),
-        _ => u64::MAX,
-    }
+    reports.find(|report| report.budget == budget).map_or(u64::MAX, |report| report.cap)
 }
 
 /// Returns whether `shard` reports that `budget` has reached its [`cap`].

@@ -1,8 +1,7 @@
 //! Problems of individual nodes.
 
-use quorate_client::admin::{MembershipState, UnreachableCause};
+use quorate_client::admin::{MembershipState, NodeProblem, UnreachableCause};
 
-use super::node_messages::{Reported, unreachable_cause, warnings};
 use super::quorum::has_quorum;
 use super::removal::removal_blocker;
 use super::wording::replica_count;
@@ -55,7 +54,7 @@ pub(super) fn node_problems(status: &StatusView, node: &NodeView) -> Vec<Problem
             format!("node {name} was admitted but has not finished joining{cause}"),
             format!("restart it with the same options and data directory, or remove it: quorate node remove n{id}"),
         )),
-        _ if !node.reachable && unreachable_cause(node) == UnreachableCause::DataLost => Some(Problem::new(
+        _ if !node.reachable && node.unreachable_cause == Some(UnreachableCause::DataLost) => Some(Problem::new(
             "data_lost",
             format!("node {name} has lost its data{cause}"),
             format!(
@@ -63,7 +62,7 @@ pub(super) fn node_problems(status: &StatusView, node: &NodeView) -> Vec<Problem
                  start it with --join, unless it has `initial_members`"
             ),
         )),
-        _ if !node.reachable && unreachable_cause(node) == UnreachableCause::WrongNode => Some(Problem::new(
+        _ if !node.reachable && node.unreachable_cause == Some(UnreachableCause::WrongNode) => Some(Problem::new(
             "wrong_node",
             format!("a different node responds at the address of {name}{cause}"),
             format!(
@@ -72,7 +71,7 @@ pub(super) fn node_problems(status: &StatusView, node: &NodeView) -> Vec<Problem
                 if_lost()
             ),
         )),
-        _ if !node.reachable && unreachable_cause(node) == UnreachableCause::TlsRefused => Some(Problem::new(
+        _ if !node.reachable && node.unreachable_cause == Some(UnreachableCause::TlsRefused) => Some(Problem::new(
             "tls_refused",
             format!("node {name} is unreachable for the node that reports this status{cause}"),
             "compare the certificates and CA files of the nodes with `quorate cert inspect`; corrected files need no \
@@ -88,19 +87,24 @@ pub(super) fn node_problems(status: &StatusView, node: &NodeView) -> Vec<Problem
             format!("node {name} has a problem{cause}"),
             "check its log and restart it",
         )),
+        _ if node.warnings.len() > node.warning_details.len() => Some(Problem::new(
+            "node_too_old",
+            format!("node {name} has warnings that this program cannot read: it runs release {}", node.version),
+            "upgrade it, or use the `quorate` of its release",
+        )),
         _ => None,
     };
-    state.into_iter().chain(reported_problems(node, warnings(node))).collect()
+    state.into_iter().chain(reported_problems(node, &node.warning_details)).collect()
 }
 
 /// Converts `reported`, which are the warnings or the advice of `node`, to problems.
 pub(super) fn reported_problems<'a>(
     node: &NodeView,
-    reported: Vec<Reported<'a>>,
-) -> impl Iterator<Item = Problem> + use<'a> {
+    reported: impl IntoIterator<Item = &'a NodeProblem>,
+) -> impl Iterator<Item = Problem> {
     let name = node.name();
     reported.into_iter().map(move |one| {
-        let remedy = one.remedy.unwrap_or("check the node's machine and log");
-        Problem::new(one.code, format!("node {name}: {}", one.summary), remedy)
+        let remedy = if one.remedy.is_empty() { "check the node's machine and log" } else { &one.remedy };
+        Problem::new(&one.code, format!("node {name}: {}", one.summary), remedy)
     })
 }

@@ -103,8 +103,7 @@ fn migration(status: &StatusView) -> Option<Problem> {
     Some(Problem::new(
         "insecure_callers",
         format!("these addresses still call in plaintext or without credentials: {}", listed.join(", ")),
-        "give them TLS and credentials before you set --auth required: clients of release 0.1.0 take a refusal for an \
-         outage, and fail open. `quorate cluster status` lists them",
+        "give them TLS and credentials before you set --auth required; `quorate cluster status` lists them",
     ))
 }
 

@@ -7,7 +7,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use quorate_client::admin::{MemoryBudget, MemoryOwner, MemoryPressure, PressureState};
-use quorate_core::Budget;
 
 use super::capacity::{BYTES_BUDGET, cap, is_at_cap, remedy};
 use super::wording::{evictions, shard_names};
@@ -109,8 +108,7 @@ fn describe(status: &StatusView, entry: &MemoryPressure) -> Problem {
     };
     let mut affected = status.shards.iter().filter(|shard| shards.contains(&shard.id));
     let cap = cap(status, entry.budget);
-    // Below cluster version 5, only the owner's share shows that the cap is reached.
-    let is_capped = entry.most >= Budget::one_owner(cap) || affected.any(|shard| is_at_cap(shard, entry.budget, cap));
+    let is_capped = affected.any(|shard| is_at_cap(shard, entry.budget, cap));
     let what_to_do =
         format!("if this is {suspect}, stop the caller; otherwise {}", remedy(entry.budget, cap, is_capped));
     let share = ShareView { policy, principal, budget: entry.budget.as_str(), shards };
@@ -177,26 +175,14 @@ mod tests {
 
     #[test]
     fn shard_at_its_cap_needs_a_split_rather_than_memory() {
-        let remedy = |most, bound| {
-            let entry = v1::MemoryPressure { most, ..keys("api", State::Refused, &[1], 9) };
-            let mut status = cluster(vec![vec![entry]]);
+        let remedy = |bound| {
+            let mut status = cluster(vec![vec![keys("api", State::Refused, &[1], 9)]]);
             status.shards[0].replicas[0].budgets = vec![v1::BudgetStatus { bound, ..Default::default() }];
             HealthView::from(&view(status)).problems.remove(0).what_to_do
         };
-        assert!(remedy(9, 19_999_999).contains("otherwise raise `memory.state_bytes`"));
-        for text in [remedy(9, 20_000_000), remedy(17_777_777, 0)] {
-            assert!(text.contains("otherwise add shards") && !text.contains("memory"), "{text}");
-        }
-    }
-
-    #[test]
-    fn cap_follows_the_cluster_version() {
-        for (version, expected) in [(5, 256 << 20), (6, 1_536 << 20)] {
-            let mut status = cluster(Vec::new());
-            status.nodes[0].cluster_version = version;
-            status.shards[0].replicas[0].budgets = vec![v1::BudgetStatus::default(); 4];
-            assert_eq!(super::cap(&view(status), super::MemoryBudget::Bytes), expected);
-        }
+        assert!(remedy(19_999_999).contains("otherwise raise `memory.state_bytes`"));
+        let text = remedy(20_000_000);
+        assert!(text.contains("otherwise add shards") && !text.contains("memory"), "{text}");
     }
 
     #[test]
@@ -238,11 +224,6 @@ mod tests {
         status.shards.iter_mut().flat_map(|shard| &mut shard.replicas).for_each(|replica| replica.keys_percent = 85);
         let advice = HealthView::from(&view(status)).advice;
         assert!(matches!(&advice[..], [_, shard] if shard.problem == "shard 3: 85 % of the key capacity used"));
-    }
-
-    #[test]
-    fn summary_is_shown_if_an_old_node_dropped_the_details() {
-        assert_eq!(codes(cluster(vec![Vec::new()])), (true, vec!["memory_pressure".to_owned()]));
     }
 
     #[test]

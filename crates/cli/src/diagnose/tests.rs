@@ -6,7 +6,7 @@ use quorate_proto::v1::node::Standing::{Joining, Leaving};
 use super::problems::problems;
 use super::{group_names, groups_needing, removal_blocker};
 use crate::output::View as _;
-use crate::views::fixtures::{kill, missing, set_standing, status, view};
+use crate::views::fixtures::{kill, missing, set_standing, status, view, warn};
 use crate::views::health::{HealthView, ProbeView, Problem};
 
 fn check(status: v1::ClusterStatusResponse, lines: &str) {
@@ -106,7 +106,11 @@ fn wrong_node_at_an_address_is_diagnosed() {
     kill(&mut status, 3);
     status.control.as_mut().unwrap().leader = 1;
     let elsewhere = "this is node 1 of cluster 07, but the caller belongs to cluster ab01";
-    status.nodes.iter_mut().filter(|node| node.id == 3).for_each(|node| node.problem = elsewhere.into());
+    status
+        .nodes
+        .iter_mut()
+        .filter(|node| node.id == 3)
+        .for_each(|node| (node.problem_code, node.problem) = ("wrong_node".into(), elsewhere.into()));
     let problem = problems(&view(status)).swap_remove(0);
     assert_eq!(
         problem.problem,
@@ -181,7 +185,9 @@ shards 1, 2: n3 is lagging behind the leader
 #[test]
 fn advice_does_not_make_the_cluster_unhealthy() {
     let mut status = status(3, &[&[1, 2, 3]]);
-    status.nodes[2].advice = vec!["its `zone` has changed; restore the old value".into()];
+    let (n1, advice) =
+        (&mut status.nodes[2], v1::NodeProblem::new("zone", "its `zone` has changed", "restore the old value"));
+    (n1.advice, n1.advice_details) = (vec![advice.to_string()], vec![advice]);
     let health = HealthView::from(&view(status));
     assert!(health.healthy);
     let expected = "healthy\nnode n1 (127.0.0.1:7600): its `zone` has changed\n  → restore the old value\n";
@@ -213,9 +219,10 @@ fn nearly_full_shard_is_reported_as_advice() {
 }
 
 #[test]
-fn node_warning_is_split_into_problem_and_remedy() {
+fn node_warning_is_a_problem_with_its_remedy() {
     let mut status = status(3, &[&[1, 2, 3]]);
-    status.nodes[2].warnings = vec!["its disk is 93 % full; free up space".into(), "its clock is off by 2s".into()];
+    warn(&mut status.nodes[2], "its disk is 93 % full", "free up space");
+    warn(&mut status.nodes[2], "its clock is off by 2s", "");
     check(
         status,
         "\
@@ -304,7 +311,7 @@ fn each_removal_blocker_has_its_own_remedy() {
             status.shards.pop();
             kill(status, 5);
             let candidate = status.nodes.iter_mut().find(|node| node.id == 4).unwrap();
-            candidate.warnings = vec!["its clock is 3.2 s off the cluster's; check time synchronization".into()];
+            warn(candidate, "its clock is 3.2 s off the cluster's", "check time synchronization");
         }),
         blocker_after(&|status| {
             status.nodes.retain(|node| node.id != 4);
@@ -373,16 +380,13 @@ fn problem_of_dead_node(edit: impl FnOnce(&mut v1::NodeStatus)) -> Problem {
 }
 
 #[test]
-fn diagnosis_follows_the_code_and_matches_text_only_without_one() {
+fn diagnosis_follows_the_code_and_not_the_text() {
     for (code, text, expected) in [
         ("data_lost", "reworded", "data_lost"),
         ("wrong_node", "reworded", "wrong_node"),
         ("tls_refused", "reworded", "tls_refused"),
         ("unreachable", "this is node 1, which is in no cluster", "unreachable"),
         ("added_later", "it is in no cluster", "unreachable"),
-        // The texts of release 0.1.0.
-        ("", "it is in no cluster: its data directory was emptied, or is another's", "data_lost"),
-        ("", "this is node 1 of cluster 07, and the caller is of cluster ab01", "wrong_node"),
         ("", "connection refused", "unreachable"),
     ] {
         let problem = problem_of_dead_node(|node| (node.problem_code, node.problem) = (code.into(), text.into()));
@@ -391,7 +395,7 @@ fn diagnosis_follows_the_code_and_matches_text_only_without_one() {
 }
 
 #[test]
-fn warning_is_split_at_a_semicolon_only_if_it_has_no_details() {
+fn warning_keeps_its_code_and_one_without_details_is_not_overlooked() {
     let warning = v1::NodeProblem::new("disk_slow", "slow; very slow", "replace it");
     let diagnose = |details: Vec<v1::NodeProblem>| {
         let mut status = status(3, &[&[1, 2, 3]]);
@@ -401,6 +405,5 @@ fn warning_is_split_at_a_semicolon_only_if_it_has_no_details() {
     };
     let structured = Problem::new("disk_slow", "node n3 (127.0.0.1:7602): slow; very slow", "replace it");
     assert_eq!(diagnose(vec![warning.clone()]), [structured]);
-    let parsed = Problem::new("unclassified", "node n3 (127.0.0.1:7602): slow", "very slow; replace it");
-    assert_eq!(diagnose(vec![]), [parsed]);
+    assert!(matches!(&diagnose(vec![])[..], [only] if only.code == "node_too_old"));
 }

@@ -132,8 +132,8 @@ impl Logs {
         }
         if view.credit_lines == 0 && has_audit_lines {
             report.warn(format!(
-                "{name} has audit lines about credits, but none of credit_log, as with a node of release 0.5.0; send \
-                 those changes again from your payments"
+                "{name} has audit lines about credits, but none of credit_log; send those \
+                 changes again from your payments"
             ));
         }
         if view.credit_lines == 0 && !is_of_node {

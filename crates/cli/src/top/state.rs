@@ -155,7 +155,7 @@ impl State {
         let nodes = self.rates.value.iter().flat_map(|sample| &sample.nodes);
         health.advice.extend(nodes.filter(|node| !node.problem.is_empty() && is_up(node.id)).map(|node| {
             let problem = format!("the rates omit n{}: {}", node.id, node.problem);
-            Problem::new("rates_incomplete", problem, "if the node runs release 0.1.0, upgrade it")
+            Problem::new("rates_incomplete", problem, "check the node's log")
         }));
         health
     }

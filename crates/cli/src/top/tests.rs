@@ -19,7 +19,7 @@ use super::state::{State, Timing, Update};
 use super::{Report, format, screen};
 use crate::exit::{Code, Failure};
 use crate::output::View as _;
-use crate::views::fixtures::{kill, status, view};
+use crate::views::fixtures::{kill, status, view, warn};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Each policy's name, and its grants and denials per node and second.
@@ -207,16 +207,16 @@ fn answers_that_hang_make_the_data_stale() {
 }
 
 #[test]
-fn old_nodes_are_shown_without_rates() {
-    fn old<T>() -> Result<T, Failure> {
-        Err(Failure::new(Code::Conflict, "the nodes run an older release; upgrade every node"))
+fn failed_feeds_are_shown_with_their_error() {
+    fn failed<T>() -> Result<T, Failure> {
+        Err(Failure::new(Code::Conflict, "the node serves no calls yet; retry in a moment"))
     }
     let mut state = empty_state();
     let status = Update::Status(Ok(view(status(3, &[&[1, 2, 3]]))));
-    for update in [status, Update::Activity(old()), Update::HotKeys(old()), Update::DeniedKeys(old())] {
+    for update in [status, Update::Activity(failed()), Update::HotKeys(failed()), Update::DeniedKeys(failed())] {
         state.apply(update);
     }
-    assert_golden("old-nodes", &text(&state, (80, 24), &[]));
+    assert_golden("failed-feeds", &text(&state, (80, 24), &[]));
     state.apply(Update::Activity(Ok(activity([Counters(process(1)), Problem("unknown call".into())]))));
     assert!(text(&state, (80, 24), &[]).contains("* the rates omit n2: unknown call"));
 }
@@ -235,7 +235,7 @@ fn text_from_users_is_escaped_and_keeps_its_column() {
     assert_golden("escaped", &text(&watched.state, (80, 14), &[KeyCode::Char('3')]));
 
     watched.status.name = texts[0].into();
-    watched.status.nodes[0].warnings = vec![texts[..3].concat()];
+    warn(&mut watched.status.nodes[0], &texts[..3].concat(), "");
     watched.status.nodes[1].zone = texts[0].into();
     watched.state.apply(Update::Status(Ok(view(watched.status))));
     watched.state.denied_keys.value = None;

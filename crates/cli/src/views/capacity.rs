@@ -4,7 +4,7 @@
 //! sets it. `docs/operations/sizing.md` has the same arithmetic.
 
 use quorate_client::admin::{BudgetStatus, ClusterStatus, MemoryBudget, ShardStatus};
-use quorate_core::{AlgorithmDef, Budget, PolicyDef, ShardVersion, caps};
+use quorate_core::{AlgorithmDef, Budget, PolicyDef, caps};
 use serde::Serialize;
 
 use crate::human::{bytes, count};
@@ -165,15 +165,8 @@ impl CapacityView {
     /// Computes the capacity for customers that each have [`kept_totals`].
     pub(crate) fn new(status: &ClusterStatus, kept_totals: u64) -> Self {
         let shards = &status.shards;
-        let needed = ShardVersion::REQUEST_IDS.get();
         let unknown = if shards.is_empty() {
             "the node knows of no shards".to_owned()
-        } else if status.cluster_version < needed {
-            format!(
-                "it needs cluster version {needed}, and the cluster has version {}; upgrade all nodes, then run \
-                 `quorate cluster upgrade`",
-                status.cluster_version
-            )
         } else if let Some(shard) = shards.iter().find(|shard| reports(shard, MemoryBudget::Keys).next().is_none()) {
             format!("no replica of shard {} reports its memory; retry once the shard is serving", shard.id.0)
         } else {
@@ -239,8 +232,7 @@ mod tests {
         status
     }
 
-    fn view(mut status: v1::ClusterStatusResponse, cluster_version: u32) -> HealthWithCapacity {
-        status.nodes.iter_mut().for_each(|node| node.cluster_version = cluster_version);
+    fn view(status: v1::ClusterStatusResponse) -> HealthWithCapacity {
         let mut status = ClusterStatus::from_proto(status);
         for (at, shard) in (0..).zip(&mut status.shards) {
             shard.first = u64::MAX / 3 * at;
@@ -251,14 +243,14 @@ mod tests {
     }
 
     #[test]
-    fn version_6_sustains_the_documented_loads_up_to_its_cap() {
+    fn cluster_sustains_the_documented_loads_up_to_its_cap() {
         let cases = [((800 << 20) / 3, 13_508, Bottleneck::Memory), (1536 << 20, 77_807, Bottleneck::Shards)];
         for (ceiling, rate, bottleneck) in cases {
             let mut status = cluster();
             for replica in status.shards.iter_mut().flat_map(|shard| &mut shard.replicas) {
                 replica.budgets[2].ceiling = ceiling;
             }
-            let CapacityView::Known { sustains, limited_by, .. } = view(status, 6).capacity else {
+            let CapacityView::Known { sustains, limited_by, .. } = view(status).capacity else {
                 panic!("all nodes report")
             };
             assert_eq!((sustains.request_ids_per_second, limited_by), (rate, bottleneck));
@@ -267,7 +259,7 @@ mod tests {
 
     #[test]
     fn one_gibibyte_reaches_the_cap_of_version_5() {
-        let view = view(cluster(), 5);
+        let view = view(cluster());
         let capacity = json!({
             "sustains": {
                 "request_ids_per_second": 12_967, "idempotency_keys_per_second": 8_127,
@@ -304,7 +296,7 @@ handles                                  216 B
         status.shards[1].replicas[1].budgets[1].ceiling /= 2;
         status.shards[2].replicas[1].budgets[2].ceiling /= 2;
         kill(&mut status, 1);
-        let CapacityView::Known { sustains, limited_by, .. } = view(status, 5).capacity else {
+        let CapacityView::Known { sustains, limited_by, .. } = view(status).capacity else {
             panic!("two nodes report")
         };
         assert_eq!(limited_by, Bottleneck::Memory);
@@ -329,14 +321,9 @@ handles                                  216 B
 
     #[test]
     fn unknown_capacity_comes_with_its_reason() {
-        assert_eq!(
-            view(status(1, &[&[1]]), 4).table(),
-            "healthy\n\nthe capacity is unknown: it needs cluster version 5, and the cluster has version 4; upgrade all \
-             nodes, then run `quorate cluster upgrade`\n"
-        );
         let mut status = cluster();
         status.shards[1].replicas.iter_mut().for_each(|replica| replica.budgets.clear());
         let reason = "no replica of shard 2 reports its memory; retry once the shard is serving";
-        assert_eq!(json!(view(status, 5).capacity), json!({"unknown": reason}));
+        assert_eq!(json!(view(status).capacity), json!({"unknown": reason}));
     }
 }

@@ -15,6 +15,7 @@ pub(crate) fn replica(node: u64, applied: u64, digest: u8) -> v1::ReplicaStatus 
         voter: true,
         keys: 1200,
         log_bytes: 2048,
+        budgets: vec![v1::BudgetStatus::default(); 4],
         term: 2,
         ..Default::default()
     }
@@ -34,9 +35,9 @@ pub(crate) fn status(nodes: u64, shards: &[&[u64]]) -> v1::ClusterStatusResponse
         uptime_us: 65_400_000,
         leads: 1,
         clock_offset_us: -1500,
-        version: "0.1.0".into(),
-        commands_version: 3,
-        cluster_version: 3,
+        version: "0.7.0".into(),
+        commands_version: 8,
+        cluster_version: 8,
         old_clients: Some(0),
         log_bytes: 64 << 20,
         ..Default::default()
@@ -77,6 +78,13 @@ pub(crate) fn kill(status: &mut v1::ClusterStatusResponse, id: u64) {
             *replica = missing(id, "node unreachable");
         }
     }
+}
+
+/// Adds a warning to `node`.
+pub(crate) fn warn(node: &mut v1::NodeStatus, summary: &str, remedy: &str) {
+    let warning = v1::NodeProblem::new("some_warning", summary, remedy);
+    node.warnings.push(warning.to_string());
+    node.warning_details.push(warning);
 }
 
 /// Sets the membership state of node `id`.

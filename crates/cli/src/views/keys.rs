@@ -174,9 +174,7 @@ pub(crate) fn takes_caller_limit(report: &KeyReport) -> bool {
 
 /// Returns the part of a caller's limit that forfeits take from the key, in parts per million.
 pub(crate) fn forfeited_ppm(report: &KeyReport) -> u32 {
-    let Some(forfeit) = report.forfeit else { return 0 };
-    // Nodes that do not report the key's part spare a key that has its own window.
-    forfeit.key_fraction_ppm.unwrap_or(if report.effective == report.def.algorithm { forfeit.fraction_ppm } else { 0 })
+    report.forfeit.and_then(|forfeit| forfeit.key_fraction_ppm).unwrap_or(0)
 }
 
 /// Returns the usage of a key whose callers supply the limit, without the forfeited part, which depends on that limit.

@@ -146,14 +146,14 @@ mod tests {
     use quorate_proto::v1::node::Standing::Leaving;
 
     use super::*;
-    use crate::views::fixtures::{set_standing, status, view};
+    use crate::views::fixtures::{set_standing, status, view, warn};
 
     #[test]
     fn node_info_shows_problems_and_replicas() {
         let mut status = status(3, &[&[1, 2, 3], &[3, 1, 2]]);
         set_standing(&mut status, 3, Leaving);
-        status.nodes[0].warnings = vec!["its disk is 93 % full; free up space".into()];
-        status.nodes[0].commands_version = 2;
+        warn(&mut status.nodes[0], "its disk is 93 % full", "free up space");
+        status.nodes[0].commands_version = 9;
         status.nodes[0].zone = "b".into();
         status.shards[0].replicas[0].applied_index = 5;
         let status = view(status);
@@ -164,7 +164,7 @@ mod tests {
 node     n3 (127.0.0.1:7602)
 state    problem, leaving
 zone     b
-version  0.1.0 (supports cluster versions up to 2)
+version  0.7.0 (supports cluster versions up to 9)
 up for   1m5s
 clock    -1.5ms from the cluster clock
 log      64 MiB

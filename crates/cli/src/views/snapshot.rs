@@ -1,6 +1,5 @@
 //! The output of `quorate snapshot save` and `quorate snapshot inspect`.
 
-use quorate_core::ShardVersion;
 use serde::Serialize;
 
 use crate::human::{count, time};
@@ -49,7 +48,6 @@ pub(crate) struct VersionedSnapshotView {
 impl View for VersionedSnapshotView {
     fn table(&self) -> String {
         let version = match self.cluster_version {
-            Some(version) if version <= ShardVersion::FIRST.get() => format!("{version}, which every release supports"),
             Some(version) => format!("{version}, which the quorated that restores it must support"),
             None => "unknown, because the control state is missing or unreadable".to_owned(),
         };

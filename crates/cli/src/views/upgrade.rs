@@ -83,7 +83,7 @@ impl<'a> VersionedStatusView<'a> {
                 let unknown = self.names(|node| node.old_clients.is_none());
                 format!("old clients: unknown on {unknown}; {} on the other nodes", count(known))
             }
-            None => "old clients: unknown, because the node that answered is too old to report them".into(),
+            None => "old clients: unknown".into(),
         }
     }
 
@@ -166,7 +166,7 @@ mod tests {
             ]
         );
         let [_, old_clients, _] = shown(&view(cluster([(2, None), (3, None), (3, None)])), 2);
-        assert_eq!(old_clients, "old clients: unknown, because the node that answered is too old to report them");
+        assert_eq!(old_clients, "old clients: unknown");
     }
 
     #[test]

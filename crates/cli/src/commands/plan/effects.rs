@@ -67,7 +67,7 @@ pub(super) fn tags(rows: &[Row]) -> HashMap<&[u8], u32> {
     keys.filter(|key| route(key) != *key).map(|key| (route(key), 0)).collect()
 }
 
-/// Foresees the effects of rows without scheduled changes from a listing, if the cluster gives no previews.
+/// Foresees the effects of rows without scheduled changes from a listing, for a role that gets no previews.
 pub(super) async fn from_listing<'a>(
     admin: &Admin,
     rows: &'a [Row],

@@ -57,19 +57,16 @@ async fn foresee<'a>(admin: &Admin, file: &'a str, rows: &'a [Row], dry_run: boo
             }
             Err(error) => error,
         };
-        // There are no previews below cluster version 5, nor for a role that may only read.
+        // There are no previews for a role that may only read.
         match error.kind() {
             ErrorKind::Invalid => return Err(Box::pin(blame(admin, file, batch, error)).await),
-            ErrorKind::Conflict if !has_schedules => {}
             ErrorKind::Forbidden if !has_schedules && dry_run => {
                 warn([format!("the import would be refused: {error}")])
             }
             _ => return Err(error.into()),
         }
-        if dry_run || !tally.added_by_tag.is_empty() {
-            let rest = &rows[index * BATCH_ROWS..];
-            tally.extend(rest, effects::from_listing(admin, rest).await?);
-        }
+        let rest = &rows[index * BATCH_ROWS..];
+        tally.extend(rest, effects::from_listing(admin, rest).await?);
         break;
     }
     if tally.full_tags.total > 0 {

@@ -26,7 +26,7 @@ pub(super) async fn list(global: &Global) -> Outcome {
     if let Err(error) = memory {
         note(&format!("quorate: keys and bytes are not shown: {error}"));
     } else if let Some(shards) = shard_names(&view.uncounted_shards) {
-        note(&format!("quorate: keys and bytes leave out {shards}: the leader is missing, or runs an older release"));
+        note(&format!("quorate: keys and bytes leave out {shards}: the leader is missing"));
     }
     Ok(Code::Ok)
 }

@@ -99,8 +99,7 @@ fn warns_of_an_escrow_on_a_limit_that_takes_a_day_or_more_to_recover() {
     };
     let monthly = "policy p has an escrow and a window of one month, so a crash has a lasting cost: a leader's crash \
                    under traffic takes 500 of 10,000 from every key of its shard, and repeated crashes take up to \
-                   1,500 from an unused key (more below cluster version 4); remove the escrow if every key must get \
-                   its whole limit";
+                   1,500 from an unused key; remove the escrow if every key must get its whole limit";
     assert_eq!(warnings("fixed_window", "limit = 10000, calendar = 'month', escrow = '5%'"), [monthly]);
     for (algorithm, rest, part) in [
         ("fixed_window", "limit = 100, calendar = 'day', escrow = 1", "a window of one day"),

@@ -133,7 +133,7 @@ mod tests {
     use quorate_proto::v1;
 
     use super::*;
-    use crate::views::fixtures::{kill, set_standing, status, view};
+    use crate::views::fixtures::{kill, set_standing, status, view, warn};
 
     #[test]
     fn records_count_toward_a_full_shard() {
@@ -150,8 +150,8 @@ mod tests {
 cluster quorate (ab01)  topology 1  policy set 2  healthy
 
 NODE  ADDRESS         ZONE  STATE  REPLICAS  LEADS  UP FOR   CLOCK     LOG  VERSION  SUPPORTS
-n1    127.0.0.1:7600  -     up            1      1    1m5s  -1.5ms  64 MiB  0.1.0    cluster version 3
-n2    127.0.0.1:7601  -     up            1      1    1m5s  -1.5ms  64 MiB  0.1.0    cluster version 3
+n1    127.0.0.1:7600  -     up            1      1    1m5s  -1.5ms  64 MiB  0.7.0    cluster version 8
+n2    127.0.0.1:7601  -     up            1      1    1m5s  -1.5ms  64 MiB  0.7.0    cluster version 8
 
   SHARD  LEADER  TERM  COMMITTED  APPLIED    LOG   KEYS  REPLICAS
 control  n2         1          4        4  2 KiB      -  n1 n2
@@ -175,7 +175,7 @@ control  n2         1          4        4  2 KiB      -  n1 n2
         let mut status = status(4, &[&[1, 2, 3], &[1, 2, 4]]);
         set_standing(&mut status, 3, v1::node::Standing::Leaving);
         set_standing(&mut status, 4, v1::node::Standing::Joining);
-        status.nodes[2].warnings = vec!["its disk is 93 % full; free up space".into()];
+        warn(&mut status.nodes[2], "its disk is 93 % full", "free up space");
         status.shards[0].moving_to = vec![1, 2, 4];
         status.shards[0].replicas.push(v1::ReplicaStatus { node: 4, term: 2, ..Default::default() });
         kill(&mut status, 3);
@@ -185,10 +185,10 @@ control  n2         1          4        4  2 KiB      -  n1 n2
             nodes,
             "\
 NODE  ADDRESS         ZONE  STATE                 REPLICAS  LEADS  UP FOR   CLOCK     LOG  VERSION  SUPPORTS
-n1    127.0.0.1:7600  -     up                           2      1    1m5s  -1.5ms  64 MiB  0.1.0    cluster version 3
-n2    127.0.0.1:7601  -     problem                      2      1    1m5s  -1.5ms  64 MiB  0.1.0    cluster version 3
+n1    127.0.0.1:7600  -     up                           2      1    1m5s  -1.5ms  64 MiB  0.7.0    cluster version 8
+n2    127.0.0.1:7601  -     problem                      2      1    1m5s  -1.5ms  64 MiB  0.7.0    cluster version 8
 n3    127.0.0.1:7602  -     unreachable, leaving         1      -       -       -       -  -        -
-n4    127.0.0.1:7603  -     up, joining                  2      1    1m5s  -1.5ms  64 MiB  0.1.0    cluster version 3"
+n4    127.0.0.1:7603  -     up, joining                  2      1    1m5s  -1.5ms  64 MiB  0.7.0    cluster version 8"
         );
         assert!(shards.contains("  n1 n2 n3! n4 (learner) → n1 n2 n4\n"), "{shards}");
     }

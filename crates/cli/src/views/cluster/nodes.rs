@@ -36,10 +36,10 @@ pub(crate) struct NodeView {
     /// True if the node is shutting down and transferring its leaderships.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) stops: bool,
-    /// The cause behind `problem`, unless a node of release 0.1.0 reported it.
+    /// The cause behind `problem`, if the node is unreachable.
     #[serde(skip)]
     pub(crate) unreachable_cause: Option<UnreachableCause>,
-    /// The entries of `warnings` with their codes. Incomplete if a node of release 0.1.0 reported them.
+    /// The entries of `warnings` with their codes.
     #[serde(skip)]
     pub(crate) warning_details: Vec<NodeProblem>,
     /// The entries of `advice` with their codes, like `warning_details`.
