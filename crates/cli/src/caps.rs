@@ -8,8 +8,6 @@ pub(crate) const LISTED_ITEMS: usize = 10;
 pub(crate) const EXTRA_ENDPOINTS: usize = 16;
 /// Maximum number of keys tried to find one on every shard: about 30 per shard at the maximum shard count.
 pub(crate) const PROBE_KEYS: u32 = 1 << 17;
-/// Maximum length of a trace line. The largest valid check is far shorter.
-pub(crate) const TRACE_LINE_BYTES: u64 = 1 << 20;
 /// Maximum size of a file of assignments: about five million rows.
 pub(crate) const IMPORT_BYTES: u64 = 256 << 20;
 /// Maximum number of errors, or of warnings, that are listed for a file of assignments.

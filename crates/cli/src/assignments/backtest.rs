@@ -1,5 +1,7 @@
 //! The flags with which `backtest` reads its assignments. There, `--key` and `--plan` name the fields of the log.
 
+use encoding_rs::Encoding;
+
 use super::Layout;
 use super::filter::Condition;
 use crate::input::date_order::DateOrder;
@@ -29,7 +31,7 @@ pub(crate) struct BacktestLayout {
 }
 
 impl BacktestLayout {
-    pub(crate) fn into_layout(self, conditions: Vec<Condition>, date_order: Option<DateOrder>) -> Layout {
+    pub(crate) fn into_layout(self, conditions: Vec<Condition>, date_order: Option<DateOrder>, encoding: Option<&'static Encoding>) -> Layout {
         Layout {
             key: self.assignments_key,
             plan: self.assignments_plan,
@@ -41,6 +43,7 @@ impl BacktestLayout {
             trim_keys: self.trim_keys,
             date_order,
             time_unit: None,
+ encoding,
         }
     }
 }

@@ -133,6 +133,7 @@ pub(super) fn read_table(
     while let Some(kind) = rows.advance(|line| is_row(out, line)).map_err(|error| out.unreadable(error))? {
         let mut values = match kind {
             RowKind::RepeatedHeader => continue,
+            RowKind::Cells if rows.record().has_invalid_bytes => Err(RowError::InvalidBytes),
             RowKind::Cells if is_decoration(&rows) => continue,
             RowKind::Cells => cells(&rows, places, table.columns.len(), layout),
             RowKind::TooLong => Err(RowError::TooLong),
@@ -238,6 +239,9 @@ pub(super) fn read_json(
 fn members(picker: &mut Picker, line: &Line, picked: &mut [String]) -> Result<Values, RowError> {
     if line.too_long {
         return Err(RowError::TooLong);
+    }
+    if line.has_invalid_bytes {
+        return Err(RowError::InvalidBytes);
     }
     picker.pick(line, picked)?;
     match picker.wanted[..2].iter().find(|wanted| wanted.fidelity != Fidelity::Exact) {

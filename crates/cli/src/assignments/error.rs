@@ -7,6 +7,7 @@ use super::times::InvalidTime;
 use crate::caps::IMPORT_MESSAGES;
 use crate::human::count;
 use crate::input::json::JsonError;
+use crate::input::lines::INVALID_BYTES;
 use crate::input::names::quoted;
 use crate::input::table::OPEN_QUOTE;
 
@@ -26,6 +27,8 @@ pub(crate) enum FileError {
 pub(super) enum RowError {
     #[error("the line is too long")]
     TooLong,
+    #[error("{INVALID_BYTES}")]
+    InvalidBytes,
     #[error("{OPEN_QUOTE}")]
     OpenQuote,
     #[error("the row is above the header; move the header to the top")]

@@ -13,6 +13,7 @@ pub(crate) mod times;
 
 use std::path::Path;
 
+use encoding_rs::Encoding;
 use quorate_core::{Assignment, PlanChange, PolicyDef, ScheduledChange};
 
 pub(crate) use self::backtest::BacktestLayout;
@@ -22,7 +23,7 @@ use self::rows::Collector;
 use crate::input::date_order::DateOrder;
 use crate::input::epoch::TimeUnit;
 use crate::input::json;
-use crate::input::lines::Lines;
+use crate::input::lines::{Lines, parse_encoding};
 use crate::input::source::Source;
 use crate::input::table::Table;
 use crate::{caps, policies};
@@ -66,6 +67,9 @@ pub(crate) struct Layout {
     /// Unit of times that are numbers [default: detected for Unix times]
     #[arg(long, value_name = "UNIT", ignore_case = true)]
     time_unit: Option<TimeUnit>,
+    /// Encoding of a file without a byte-order mark, such as windows-1252 [default: utf-8]
+    #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
+    encoding: Option<&'static Encoding>,
 }
 
 impl Layout {
@@ -122,7 +126,7 @@ pub(crate) struct File {
 /// Reads the file at `path`, or standard input for `-`. `plans` are the valid names, and `defs` give their time zones.
 pub(crate) fn read(path: &Path, layout: &Layout, plans: &[String], defs: &[PolicyDef]) -> Result<File, FileError> {
     let mut rows = Collector::new(policies::name(path), layout, plans, defs);
-    let lines = Source::open(path).and_then(|source| Lines::of_listing(source, ARRAY, caps::IMPORT_BYTES));
+    let lines = Source::open(path).and_then(|source| Lines::of_listing(source, layout.encoding, ARRAY, caps::IMPORT_BYTES));
     let mut lines = lines.map_err(|error| rows.unreadable(error))?;
     let sample = lines.sample().map_err(|error| rows.unreadable(error))?;
     let Some(first) = sample.first() else { return rows.finish() };

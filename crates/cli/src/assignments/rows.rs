@@ -34,7 +34,6 @@ pub(super) struct Collector<'a> {
     /// True if the name of the anchors' column says UTC, until that has caused a warning.
     pub(super) anchors_are_utc: bool,
     pub(super) filter: Filter,
-    has_guessed_key: bool,
     rows: Vec<Row>,
     /// The index of each key in `rows`.
     indexes: HashMap<Box<str>, usize>,
@@ -54,7 +53,6 @@ impl<'a> Collector<'a> {
             times: Times { dates: Dates::new(layout.date_order), unit: layout.time_unit },
             anchors_are_utc: false,
             filter: Filter::new(layout.conditions.clone()),
-            has_guessed_key: false,
             rows: Vec::new(),
             indexes: HashMap::new(),
             undecided: HashMap::new(),
@@ -94,15 +92,6 @@ impl<'a> Collector<'a> {
             Ok(values) => values,
             Err(problem) => return self.reject(line.number, &problem),
         };
-        if line.is_guessed && !values[0].is_ascii() && !self.has_guessed_key {
-            self.has_guessed_key = true;
-            self.warn(&format!(
-                "it is not UTF-8, and was read as Windows-1252, which gives the key {} on line {}; if that is wrong, \
-                 save the file as UTF-8",
-                quoted(&values[0]),
-                line.number
-            ));
-        }
         // One that the file spells as an escape is meant.
         if escape::line(&values[0]) != values[0] && line.text.contains(&values[0]) {
             let warning = format!("the key {} has an invisible character", quoted(&values[0]));

@@ -31,7 +31,7 @@ fn files_are_read_as_spreadsheets_and_programs_save_them() {
     let (lines, array) = (objects.join("\n\n"), format!("[\n{}\n]", objects.join(",\n")));
     let files: [&[u8]; 9] = [
         "\u{feff}key,plan,anchor\r\nmüller,pro,2026-03-15\r\n007,free\r\n,,\r\n007,free,".as_bytes(),
-        b"sep=;\rCustomers;;\r\rName;Plan;Key ; Anchor\r\"a;b\";pro;m\xfcller;2026-03-15 00:00\r;free;007;\r",
+        "sep=;\rCustomers;;\r\rName;Plan;Key ; Anchor\r\"a;b\";pro;müller;2026-03-15 00:00\r;free;007;\r".as_bytes(),
         &tabs.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>(),
         "key, plan, anchor\n müller, \"pro\", 2026-03-15\n007, free\n".as_bytes(),
         " key | plan | Anchor (UTC)\n---+---+---\n müller | pro | 15.3.2026\n 007 | free |\n(2 rows)".as_bytes(),
@@ -43,6 +43,24 @@ fn files_are_read_as_spreadsheets_and_programs_save_them() {
     for file in files {
         assert_eq!(rows(file), ["müller/pro/2026-03-15T00:00:00", "007/free/"]);
     }
+}
+
+#[test]
+fn encoding_is_that_of_the_mark_or_the_named_one_and_is_never_guessed() {
+    let named = |name| Layout { encoding: Some(parse_encoding(name).unwrap()), ..Layout::default() };
+    let text = "key,plan\na,pro\nmüller€,pro\n";
+    let windows = b"key,plan\na,pro\nm\xfcller\x80,pro\n".to_vec();
+    let unmarked = Vec::from_iter(text.encode_utf16().flat_map(u16::to_be_bytes));
+    let marked = format!("\u{feff}{text}").into_bytes();
+    for (file, name) in [(&windows, "Windows-1252"), (&unmarked, "utf-16be"), (&marked, "latin1")] {
+        assert_eq!(described(&read_with(file, &named(name)).unwrap()), ["a/pro/", "müller€/pro/"], "{name}");
+    }
+    let error = |file: &[u8]| read_with(file, &Layout::default()).unwrap_err();
+    assert!(error(&windows).starts_with("f:3: the line has bytes that are invalid"), "{}", error(&windows));
+    assert!(error(b"{\"key\":\"\xfc\",\"plan\":\"pro\"}").starts_with("f:1: the line has bytes that are invalid"));
+    assert!(error(&unmarked).contains("UTF-16 without a byte-order mark"));
+    assert_eq!(rows("\u{feff}[{\"key\":\"\u{fffd}\",\"plan\":\"pro\"}]"), ["\u{fffd}/pro/"]);
+    assert!(parse_encoding("klingon").is_err());
 }
 
 #[test]
@@ -113,11 +131,10 @@ fn anchors_keep_their_kind_and_a_later_row_settles_the_date_order() {
 
 #[test]
 fn flags_choose_columns_and_guesses_get_warnings() {
-    let file = b"Customer ID,Price,Start\n\xd0\xee,pro,2026-03-15\n";
+    let file = "Customer ID,Price,Start\nÐî,pro,2026-03-15\n";
     let mut layout = Layout { key: Some("customer_id".into()), plan: Some("price".into()), ..Layout::default() };
     let warnings = read_with(file, &layout).unwrap().warnings;
     assert!(warnings[0].contains("no anchor column was found, and these are ignored: \"Start\""), "{warnings:?}");
-    assert!(warnings[1].contains("Windows-1252, which gives the key \"Ðî\" on line 2"), "{warnings:?}");
     let warnings = read_with("key,plan\na\0,pro\n'b\\t,pro", &Layout::default()).unwrap().warnings;
     assert!(matches!(&warnings[..], [only] if only.ends_with(r#":2: the key "a\u0000" has an invisible character"#)));
     layout.anchor = Some("start".into());

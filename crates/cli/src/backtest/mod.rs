@@ -11,7 +11,6 @@ mod error;
 pub(crate) mod fuzzing;
 mod jsonl;
 mod ledger;
-mod lines;
 pub(crate) mod log;
 mod log_run;
 mod progress;
@@ -30,6 +29,7 @@ use std::collections::BTreeSet;
 use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 
+use encoding_rs::Encoding;
 use quorate_core::Stamp;
 use quorate_core::policy::file::PolicyFile;
 
@@ -56,7 +56,7 @@ pub(crate) struct Job {
 
 #[derive(Debug)]
 pub(crate) enum Input {
-    Trace(PathBuf),
+    Trace { file: PathBuf, encoding: Option<&'static Encoding> },
     Logs {
         files: Vec<PathBuf>,
         selection: Box<log::Selection>,
@@ -87,7 +87,7 @@ impl Job {
         let (mut out, mut progress) = (BufWriter::new(out), Progress::new(self.shows_progress));
         let lines = (self.output == Format::Jsonl).then_some(&mut out);
         let results = match &self.input {
-            Input::Trace(trace) => trace_run::run(replay, trace, report.is_some(), lines, &mut progress),
+            Input::Trace { file, encoding } => trace_run::run(replay, file, *encoding, report.is_some(), lines, &mut progress),
             Input::Logs { files, selection, .. } => {
                 let selection = log::Selection { plans, ..(**selection).clone() };
                 log_run::run(replay, files, &selection, lines, &mut progress)

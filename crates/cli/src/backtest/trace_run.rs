@@ -3,15 +3,15 @@
 //! An invalid line stops the run with its file and line number, because skipping it would silently distort the totals.
 //! A check above a policy's `max_cost` is valid input, and is counted as refused.
 
-use std::io::{BufReader, Write};
+use std::io::Write;
 use std::path::Path;
 
+use encoding_rs::Encoding;
 use quorate_core::{AlgorithmDef, Mode, PlanChange, PolicyDef, Stamp};
 
 use super::error::RunError;
 use super::jsonl;
 use super::ledger::{Entry, Ledger};
-use super::lines::{LineError, Lines};
 use super::progress::Progress;
 use super::replay::{CheckResult, RefusedLimit, Replay, ReplayError, validate_plans};
 use super::sort::{Record, Sorter};
@@ -21,6 +21,8 @@ use super::timeline::Timeline;
 use super::trace::{CheckEvent, Event, EventKind, NamedLimit};
 use crate::assignments::times::WrittenAnchor;
 use crate::caps::LISTED_ITEMS;
+use crate::input::caps::LOG_LINE_BYTES;
+use crate::input::lines::{INVALID_BYTES, Line, Lines};
 use crate::input::source::Source;
 use crate::policies;
 
@@ -31,20 +33,18 @@ const LOG_ADVICE: &str = "; to replay an access log or an export, use --log inst
 pub(super) fn run(
     replay: Replay,
     path: &Path,
+    encoding: Option<&'static Encoding>,
     keeps_requests: bool,
     mut out: Option<&mut impl Write>,
     progress: &mut Progress,
 ) -> Result<Results, RunError> {
     let name = policies::name(path);
     let invalid = |line: usize, message| RunError::Line { file: name.clone(), line: line + 1, message };
-    let unreadable = |line, error| match error {
-        LineError::Io(source) => RunError::Read { file: name.clone(), source },
-        other => invalid(line, other.to_string()),
-    };
-    let source = Source::open(path).map_err(|error| unreadable(0, error.into()))?;
+    let unreadable = |source| RunError::Read { file: name.clone(), source };
+    let source = Source::open(path).map_err(unreadable)?;
     let position = source.position.clone();
     progress.start(&format!("replaying {name}"), source.size);
-    let mut lines = Lines::new(BufReader::new(source)).map_err(|error| unreadable(0, error))?;
+    let mut lines = Lines::new(source, encoding).map_err(unreadable)?;
     let mut run = Run {
         replay,
         tally: Tally::default(),
@@ -55,9 +55,16 @@ pub(super) fn run(
         policy_warnings: Vec::new(),
     };
     let (mut timeline, mut advice) = (Timeline::default(), LOG_ADVICE);
-    for line in 0.. {
-        let Some(text) = lines.next_line().map_err(|error| unreadable(line, error))? else { break };
+    let mut read = Line::default();
+    while lines.next_into(&mut read).map_err(unreadable)? {
+        let (line, text) = (read.number as usize - 1, read.text.trim_end());
         progress.step(|_| position.get());
+        if read.too_long {
+            return Err(invalid(line, format!("the line is longer than {LOG_LINE_BYTES} bytes")));
+        }
+        if read.has_invalid_bytes {
+            return Err(invalid(line, INVALID_BYTES.into()));
+        }
         if text.is_empty() {
             continue;
         }

@@ -24,13 +24,15 @@ pub(super) enum ReadError {
     Unfinished,
     #[error("line {0} is no whole row of an export: {1}")]
     Row(u64, String),
+    #[error("line {0} has bytes that are invalid in its encoding; save the file as UTF-8")]
+    InvalidBytes(u64),
     #[error("line {0}: {1}")]
     Ledger(u64, LedgerError),
 }
 
 /// Adds the rows of the file at `path` to `ledger`.
 pub(super) fn read(path: &Path, ledger: &mut Ledger) -> Result<(), ReadError> {
-    let mut lines = Lines::of_listing(Source::open(path)?, ExportRow::NAME, u64::MAX)?;
+    let mut lines = Lines::of_listing(Source::open(path)?, None, ExportRow::NAME, u64::MAX)?;
     let sample = lines.sample()?;
     // An export of no keys has no line as JSON.
     if sample.first().is_none_or(|line| line.text.trim_start().starts_with('{')) {
@@ -49,6 +51,9 @@ fn read_json(lines: &mut Lines, ledger: &mut Ledger) -> Result<(), ReadError> {
         if line.text.trim() == UNFINISHED {
             return Err(ReadError::Unfinished);
         }
+        if line.has_invalid_bytes {
+            return Err(ReadError::InvalidBytes(line.number));
+        }
         let row = serde_json::from_str(&line.text);
         let row = row.map_err(|error| ReadError::Row(line.number, quoted(&error.to_string())))?;
         ledger.add(row).map_err(|error| ReadError::Ledger(line.number, error))?;
@@ -66,6 +71,9 @@ fn read_csv(table: &Table, lines: &mut Lines, ledger: &mut Ledger) -> Result<(),
         return Err(ReadError::Row(number, "it comes before the header".into()));
     }
     while let Some(kind) = rows.advance(|_| true)? {
+        if rows.record().has_invalid_bytes {
+            return Err(ReadError::InvalidBytes(rows.record().number));
+        }
         let number = rows.record().number;
         match kind {
             RowKind::RepeatedHeader => continue,

@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind, IsTerminal as _, StdoutLock, Write};
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
+use encoding_rs::Encoding;
 use quorate_client::identity::ClientIp;
 use quorate_core::text::escape;
 use regex::Regex;
@@ -16,6 +17,7 @@ use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::input::date_order::DateOrder;
 use crate::input::epoch::TimeUnit;
+use crate::input::lines::parse_encoding;
 use crate::output::{Format, note};
 
 const LOG_HEADING: &str = "Options for --log";
@@ -92,6 +94,10 @@ pub(crate) struct BacktestArgs {
     /// Also write an HTML page with charts, the keys most affected, and suggested limits
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
+    /// Encoding of the logs, the trace and the assignments if they have no byte-order mark, such as windows-1252
+    /// [default: utf-8]
+    #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
+    encoding: Option<&'static Encoding>,
     /// Field that holds the key, such as ip; if repeated, the values are joined by |
     #[arg(long, value_name = "FIELD", help_heading = LOG_HEADING)]
     key: Vec<String>,
@@ -147,6 +153,7 @@ pub(crate) fn run(global: &Global, args: BacktestArgs) -> Outcome {
         trace,
         assignments,
         report,
+        encoding,
         key,
         plan,
         cost,
@@ -159,7 +166,7 @@ pub(crate) fn run(global: &Global, args: BacktestArgs) -> Outcome {
         layout,
         ..
     } = args;
-    let assignments = assignments.map(|path| (path, layout.into_layout(row_conditions, date_order)));
+    let assignments = assignments.map(|path| (path, layout.into_layout(row_conditions, date_order, encoding)));
     let selection = Box::new(Selection {
         key,
         time,
@@ -169,11 +176,12 @@ pub(crate) fn run(global: &Global, args: BacktestArgs) -> Outcome {
         limit,
         plan,
         plans: Vec::new(),
+        encoding,
         pattern,
         proxies,
         conditions,
     });
-    let input = trace.map_or(Input::Logs { files: log, selection, policies: policy }, Input::Trace);
+    let input = trace.map_or(Input::Logs { files: log, selection, policies: policy }, |file| Input::Trace { file, encoding });
     // A bar would mix with the results that scroll by.
     let shows_progress = !(global.output == Format::Jsonl && io::stdout().is_terminal());
     let mut out = Stdout { lock: io::stdout().lock(), outlasts_reader: report.is_some() };

@@ -87,8 +87,9 @@ fn hash(global: &Global) -> Outcome {
     let read = stdin().lock().take(SECRET_BYTES + 1).read_line(&mut line);
     let length =
         read.map_err(|error| Failure::usage(format!("cannot read the secret from standard input: {error}")))?;
+    let (line, _) = encoding_rs::UTF_8.decode_with_bom_removal(line.as_bytes());
     // The value of a header has no space around it either.
-    let secret = line.trim_start_matches('\u{feff}').trim();
+    let secret = line.trim();
     if secret.is_empty() || length as u64 > SECRET_BYTES {
         return Err(Failure::usage(format!(
             "the first line of standard input must be a secret of 1 to {SECRET_BYTES} bytes"

@@ -33,8 +33,7 @@ impl Contexts {
             }
             Ok(_) => {}
         }
-        let text = text.trim_start_matches('\u{feff}');
-        toml::from_str(text).map_err(|why| {
+        toml::from_str(&text).map_err(|why| {
             let before = text.as_bytes().iter().take(why.span().map_or(0, |span| span.start));
             let line = 1 + before.filter(|byte| **byte == b'\n').count();
             Failure::usage(format!("{shown}, line {line}: {}; repair or remove the file", why.message().trim()))

@@ -14,7 +14,6 @@ pub(super) struct Items<R> {
 
 /// Returns whether `head` starts an array of objects, by itself or as the first member `name` of an object.
 pub(super) fn starts(head: &[u8], name: &str) -> bool {
-    let head = head.strip_prefix(b"\xef\xbb\xbf").unwrap_or(head);
     let compact: Vec<u8> = head.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
     let array = compact.strip_prefix(format!("{{\"{name}\":").as_bytes()).unwrap_or(&compact);
     matches!(array, [b'[', b'{' | b']', ..])

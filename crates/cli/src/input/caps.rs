@@ -1,6 +1,6 @@
 //! The size limits of the readers of files.
 
-/// Maximum length of a log line, and of a CSV record that spans several lines.
+/// Maximum length of a line, and of a CSV record that spans several lines.
 pub(crate) const LOG_LINE_BYTES: usize = 1 << 20;
 /// The size to which any gzip file may unpack.
 pub(crate) const GZIP_BYTES: u64 = 1 << 30;

@@ -1,22 +1,25 @@
 //! Splits a file into lines of text, however it was compressed or encoded.
 //!
-//! gzip is unpacked, UTF-16 is converted, and a line that is not UTF-8 is read as Windows-1252, in which spreadsheets
-//! save CSV. Lines may end with LF, CRLF or CR. The first lines can be inspected before they are read.
+//! gzip is unpacked. The encoding is that of the byte-order mark, or else the one that the user names, or else UTF-8. A
+//! line with invalid bytes is marked, and its reader decides whether they matter. Lines may end with LF, CRLF or CR. The
+//! first lines can be inspected before they are read.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::{self, BufRead as _, BufReader, Cursor, Read};
 use std::rc::Rc;
 
-use encoding_rs_io::DecodeReaderBytes;
+use encoding_rs::{Encoding, UTF_8};
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
 
 use super::array::{self, Items};
 use super::caps::{GZIP_BYTES, GZIP_RATIO, LOG_LINE_BYTES, SAMPLE_BYTES, SAMPLE_LINES};
 use super::source::Source;
+use crate::argument_error::ArgumentError;
 use crate::human;
 
-/// The size of the read buffer, and of the start of a file from which its encoding and line ending are detected.
+/// The size of the read buffer, and of the start of a file from which its format and line ending are detected.
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// The first bytes of files that are no logs, each with a description and a remedy.
@@ -29,8 +32,15 @@ const UNSUPPORTED: [(&[u8], &str); 6] = [
     (b"PAR1", "it is a Parquet file; export it as CSV or JSON lines"),
 ];
 
-/// The characters of Windows-1252 from 0x80 to 0x9f. All others are as in Unicode.
-const WINDOWS_1252: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
+/// The error about a line with invalid bytes, in a command that has `--encoding`.
+pub(crate) const INVALID_BYTES: &str = "the line has bytes that are invalid in its encoding; save the file as UTF-8, or name \
+                                        its encoding, as with --encoding windows-1252";
+
+/// Parses the value of `--encoding`.
+pub(crate) fn parse_encoding(name: &str) -> Result<&'static Encoding, ArgumentError> {
+    Encoding::for_label_no_replacement(name.as_bytes())
+        .ok_or_else(|| ArgumentError::Rule("must name an encoding, such as windows-1252, utf-16le or shift_jis".into()))
+}
 
 /// A line without its ending.
 #[derive(Debug, Default)]
@@ -40,10 +50,17 @@ pub(crate) struct Line {
     /// The text. Empty if the line is too long.
     pub(crate) text: String,
     pub(crate) too_long: bool,
-    /// True if the line is not UTF-8, so that Windows-1252 was assumed.
-    pub(crate) is_guessed: bool,
+    /// True if the line had invalid bytes, which `text` shows as U+FFFD.
+    pub(crate) has_invalid_bytes: bool,
     /// The time that the line's wrapper gives. Empty if there is none.
     pub(crate) wrapper_time: String,
+}
+
+impl Line {
+    /// Returns whether any of `values`, which were taken from this line, had invalid bytes.
+    pub(crate) fn has_invalid_bytes_in(&self, values: &[String]) -> bool {
+        self.has_invalid_bytes && values.iter().any(|value| value.contains(char::REPLACEMENT_CHARACTER))
+    }
 }
 
 /// A source of lines.
@@ -59,17 +76,18 @@ pub(crate) struct Lines {
 }
 
 impl Lines {
-    pub(crate) fn new(source: Source) -> io::Result<Lines> {
-        Splitter::new(source, None).map(Lines::over)
+    /// Reads `source`. `encoding` applies if it has no byte-order mark.
+    pub(crate) fn new(source: Source, encoding: Option<&'static Encoding>) -> io::Result<Lines> {
+        Splitter::new(source, encoding, None).map(Lines::over)
     }
 
     /// Like [`new`](Self::new), for a file of at most `max_bytes`. It may also be a JSON array, by itself or as the member
     /// `name` of an object. Each item is then a line.
-    pub(crate) fn of_listing(source: Source, name: &str, max_bytes: u64) -> io::Result<Lines> {
+    pub(crate) fn of_listing(source: Source, encoding: Option<&'static Encoding>, name: &str, max_bytes: u64) -> io::Result<Lines> {
         if source.size.is_some_and(|size| size > max_bytes) {
             return Err(too_large(max_bytes));
         }
-        Ok(Lines::over(Splitter { max_bytes, ..Splitter::new(source, Some(name))? }))
+        Ok(Lines::over(Splitter { max_bytes, ..Splitter::new(source, encoding, Some(name))? }))
     }
 
     pub(crate) fn over(source: impl ReadLine + 'static) -> Lines {
@@ -103,6 +121,8 @@ impl Lines {
 /// The source of a file's own lines.
 struct Splitter {
     input: BufReader<Box<dyn Read>>,
+    /// True if `input` is converted to UTF-8, which has already replaced its invalid bytes.
+    is_converted: bool,
     ending: u8,
     bytes: Vec<u8>,
     lines_read: u64,
@@ -111,7 +131,7 @@ struct Splitter {
 }
 
 impl Splitter {
-    fn new(source: Source, array_name: Option<&str>) -> io::Result<Splitter> {
+    fn new(source: Source, named: Option<&'static Encoding>, array_name: Option<&str>) -> io::Result<Splitter> {
         let packed = Rc::clone(&source.position);
         let (mut head, mut input) = peek(Box::new(source))?;
         if head.starts_with(&[0x1f, 0x8b]) {
@@ -123,16 +143,14 @@ impl Splitter {
         if head.get(257..262) == Some(b"ustar") && head.contains(&0) {
             return Err(io::Error::other("it is a tar archive; unpack it, and name the files in it"));
         }
-        // A log starts with ASCII, which has zero bytes in UTF-16 only. The decoder needs a byte-order mark.
-        let missing_mark: Option<&'static [u8]> = match head[..] {
-            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Some(&[]),
-            [1..=0x7f, 0, _, 0, ..] => Some(&[0xff, 0xfe]),
-            [0, 1..=0x7f, 0, ..] => Some(&[0xfe, 0xff]),
-            _ => None,
-        };
-        if let Some(mark) = missing_mark {
-            (head, input) = peek(Box::new(DecodeReaderBytes::new(mark.chain(input))))?;
+        let encoding = Encoding::for_bom(&head).map(|(marked, _)| marked).or(named);
+        if encoding.is_none() && matches!(head[..], [1..=0x7f, 0, _, 0, ..] | [0, 1..=0x7f, 0, ..]) {
+            return Err(io::Error::other("it looks like UTF-16 without a byte-order mark; save it as UTF-8"));
         }
+        // UTF-8 passes unchanged, so that each line can tell its invalid bytes from a real U+FFFD.
+        let converted = encoding.filter(|encoding| *encoding != UTF_8);
+        let decoder = DecodeReaderBytesBuilder::new().encoding(converted).utf8_passthru(true).strip_bom(true).build(input);
+        (head, input) = peek(Box::new(decoder))?;
         if array_name.is_some_and(|name| array::starts(&head, name)) {
             (head, input) = peek(Box::new(Items::new(input)))?;
         }
@@ -140,7 +158,7 @@ impl Splitter {
         let count = |ending| head.iter().filter(|byte| **byte == ending).count();
         let ending = if count(b'\r') > 2 * count(b'\n') { b'\r' } else { b'\n' };
         let input = BufReader::with_capacity(BUFFER_BYTES, input);
-        Ok(Splitter { input, ending, bytes: Vec::new(), lines_read: 0, bytes_read: 0, max_bytes: u64::MAX })
+        Ok(Splitter { input, is_converted: converted.is_some(), ending, bytes: Vec::new(), lines_read: 0, bytes_read: 0, max_bytes: u64::MAX })
     }
 }
 
@@ -148,6 +166,7 @@ impl ReadLine for Splitter {
     fn read_line(&mut self, line: &mut Line) -> io::Result<bool> {
         line.text.clear();
         line.wrapper_time.clear();
+        line.has_invalid_bytes = false;
         loop {
             self.bytes.clear();
             let length = self.input.by_ref().take(LOG_LINE_BYTES as u64).read_until(self.ending, &mut self.bytes)?;
@@ -168,18 +187,16 @@ impl ReadLine for Splitter {
             if line.too_long {
                 return Ok(true);
             }
-            // Concatenated files leave byte-order marks, and a log that was truncated in place starts with zeros.
-            let mut bytes = self.bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&self.bytes);
+            // A log that was truncated in place starts with zeros.
+            let mut bytes = &self.bytes[..];
             while let [0 | b'\n' | b'\r', rest @ ..] | [rest @ .., b'\n' | b'\r' | 0x1a] = bytes {
                 bytes = rest;
             }
-            if !bytes.trim_ascii().is_empty() {
-                let text = str::from_utf8(bytes);
-                line.is_guessed = text.is_err();
-                match text {
-                    Ok(text) => line.text.push_str(text),
-                    Err(_) => line.text.extend(bytes.iter().map(|byte| windows_1252(*byte))),
-                }
+            // Concatenated files have a byte-order mark at the start of each part.
+            let (text, has_errors) = UTF_8.decode_with_bom_removal(bytes);
+            if !text.trim_ascii().is_empty() {
+                line.has_invalid_bytes = has_errors || self.is_converted && text.contains(char::REPLACEMENT_CHARACTER);
+                line.text.push_str(&text);
                 return Ok(true);
             }
         }
@@ -188,11 +205,6 @@ impl ReadLine for Splitter {
 
 fn too_large(max_bytes: u64) -> io::Error {
     io::Error::other(format!("it is larger than {}; split it", human::bytes(max_bytes)))
-}
-
-fn windows_1252(byte: u8) -> char {
-    let special = byte.checked_sub(0x80).and_then(|index| WINDOWS_1252.chars().nth(index.into()));
-    special.unwrap_or(char::from(byte))
 }
 
 /// Returns the first bytes of `input`, and a reader that still has them.

@@ -6,6 +6,7 @@
 
 mod array;
 pub(crate) mod caps;
+pub(crate) mod colors;
 pub(crate) mod date_order;
 pub(crate) mod epoch;
 pub(crate) mod json;

@@ -228,9 +228,9 @@ impl Read for Feed<'_> {
             self.line.text.push_str(if self.line.too_long { " \n" } else { "\n" });
             if self.record.text.is_empty() {
                 self.record.number = self.line.number;
-                self.record.is_guessed = false;
+                self.record.has_invalid_bytes = false;
             }
-            self.record.is_guessed |= self.line.is_guessed;
+            self.record.has_invalid_bytes |= self.line.has_invalid_bytes;
             self.record.text.push_str(&self.line.text);
         }
         let length = (&self.line.text.as_bytes()[self.sent..]).read(buffer)?;

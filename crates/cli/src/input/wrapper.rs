@@ -8,6 +8,7 @@ use std::io;
 use serde::Deserialize;
 
 use super::caps::LOG_LINE_BYTES;
+use super::colors::without_colors;
 use super::lines::{Line, Lines, ReadLine};
 use super::time;
 
@@ -77,7 +78,7 @@ impl Wrapper {
         let (text, time) = match self {
             Wrapper::Docker { marks_ends } => return docker(line, marks_ends),
             Wrapper::Cri => return cri(line),
-            Wrapper::Compose => (compose(line)?, ""),
+            Wrapper::Compose => return compose(line),
             Wrapper::Pod => (line.strip_prefix("[pod/")?.split_once("] ")?.1, ""),
             Wrapper::Timestamp => {
                 let (time, text) = line.split_once(' ').filter(|(time, _)| has_nanoseconds(time))?;
@@ -116,21 +117,12 @@ fn cri(line: &str) -> Option<Piece> {
     Some(Piece { text: text.into(), time: time.into(), is_partial: tag == "P", is_stderr: stream == "stderr" })
 }
 
-fn compose(line: &str) -> Option<&str> {
+fn compose(line: &str) -> Option<Piece> {
+    let line = without_colors(line);
     let (name, rest) = line.split_once(" |")?;
-    let name = without_color(name).trim_end();
     let is_container = name.starts_with(|c: char| c.is_ascii_alphabetic())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-@".contains(&byte));
-    let rest = without_color(rest);
-    is_container.then_some(without_color(rest.strip_prefix(' ').unwrap_or(rest)))
-}
-
-/// Removes the terminal escape sequences at the start of `text`.
-fn without_color(mut text: &str) -> &str {
-    while let Some(rest) = text.strip_prefix("\x1b[") {
-        text = rest.split_once(|c: char| c.is_ascii_alphabetic()).map_or("", |(_, after)| after);
-    }
-    text
+        && name.trim_end().bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-@".contains(&byte));
+    is_container.then(|| Piece { text: rest.strip_prefix(' ').unwrap_or(rest).into(), ..Piece::default() })
 }
 
 /// Returns whether `word` has the form `2026-03-02T10:00:00.123456789Z`, or the same with an offset.
@@ -165,6 +157,7 @@ impl ReadLine for Unwrapped {
             let fresh = Line { number: line.number, wrapper_time, ..Line::default() };
             let pending = &mut self.pending[usize::from(is_stderr)];
             let mut whole = pending.take().unwrap_or(fresh);
+            whole.has_invalid_bytes |= line.has_invalid_bytes;
             whole.too_long |= whole.text.len() + text.len() > LOG_LINE_BYTES;
             if whole.too_long {
                 whole.text.clear();

@@ -177,7 +177,7 @@ impl Logs {
 
 /// Opens a log without the wrappers of container runtimes, which may split a line.
 fn open(path: &Path) -> io::Result<Lines> {
-    let mut lines = Lines::new(Source::open(path)?)?;
+    let mut lines = Lines::new(Source::open(path)?, None)?;
     let [docker, ..] = Wrapper::candidates(lines.sample()?);
     Ok(Wrapper::Cri.remove(docker.remove(lines)))
 }

@@ -10,7 +10,8 @@ use regex::Regex;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::prefix::{is_of_collector, without_colors};
+use super::prefix::is_of_collector;
+use crate::input::colors::{COLOR_START, without_colors};
 
 /// The target of the lines that end with an HTTP route and a body.
 const REQUESTS: &str = "quorate_node::services::keys::credit_log";
@@ -103,7 +104,10 @@ fn parse_unwrapped(line: &str, prefix: Option<&Regex>) -> Result<Parsed, Unreada
     if !line.contains("credit_log") {
         return Ok(Parsed::Other { quotes: false });
     }
-    let line = without_colors(line);
+    // Syslog escapes the colors. A key can hold that spelling too, so it counts only before the body.
+    let (head, body) = line.split_at(line.find("{\"").unwrap_or(line.len()));
+    let line = head.replace("#033[", COLOR_START) + body;
+    let line = without_colors(&line);
     let known = prefix.and_then(|prefix| prefix.find(&line)).filter(|found| found.start() == 0);
     let line = line[known.map_or(0, |found| found.end())..].trim_end();
     let header = HEADER.captures(line).and_then(|header| Some((header.get(0)?, header.get(1)?.as_str())));

@@ -8,8 +8,6 @@
 //!
 //! Any other word refuses the prefix, so that `login failed: ` never passes.
 
-use std::borrow::Cow;
-
 /// Maximum number of words in the name of a source: a host and a program, or a pod and a container.
 const SOURCE_WORDS: usize = 2;
 const NEUTRAL_WORDS: &str = "Jan Feb Mar Apr May Jun Jul Aug Sep Oct Nov Dec Mon Tue Wed Thu Fri Sat Sun UTC GMT CET CEST \
@@ -66,20 +64,4 @@ fn is_neutral(word: &str) -> bool {
 /// Returns whether `word` ends a source as syslog's `program[812]:` does, or grep's `node.log:`.
 fn is_tag(word: &str) -> bool {
     word.ends_with("]:") || word.ends_with(':') && (word.contains("quorate") || word.contains(".log"))
-}
-
-/// Removes the sequences that color a terminal, also as syslog escapes them. A body in JSON keeps its text.
-pub(super) fn without_colors(line: &str) -> Cow<'_, str> {
-    // A key can hold syslog's spelling, so that counts only before the body.
-    let (head, body) = line.split_at(line.find("{\"").unwrap_or(line.len()));
-    if !line.contains('\x1b') && !head.contains("#033[") {
-        return Cow::Borrowed(line);
-    }
-    let line = head.replace("#033[", "\x1b[") + body;
-    let mut pieces = line.split("\x1b[");
-    let mut plain = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        plain.push_str(piece.split_once(|c: char| c.is_ascii_alphabetic()).map_or("", |(_, after)| after));
-    }
-    Cow::Owned(plain)
 }

@@ -212,7 +212,8 @@ fn encodings_and_line_endings_give_the_same_results() {
     let windows = format!("\u{feff}{}\r\n \t\r\n", plain.replace('\n', "\r\n"));
     let concatenated = plain.replace("\n{", "\n\u{feff}{");
     for text in [plain, windows, concatenated] {
-        for trace in [text.clone().into_bytes(), utf16(&text, u16::to_le_bytes), utf16(&text, u16::to_be_bytes)] {
+        let marked = format!("\u{feff}{}", text.trim_start_matches('\u{feff}'));
+        for trace in [text.into_bytes(), utf16(&marked, u16::to_le_bytes), utf16(&marked, u16::to_be_bytes)] {
             assert_eq!(run(POLICIES, &trace, "jsonl"), (expected.clone(), Ok(Vec::new())), "{trace:?}");
         }
     }
@@ -220,11 +221,19 @@ fn encodings_and_line_endings_give_the_same_results() {
 
 #[test]
 fn file_that_is_not_text_is_rejected_with_the_cause() {
-    let long = utf16(&" ".repeat(1 << 20), u16::to_le_bytes);
+    let long = utf16(&format!("\u{feff}{}", " ".repeat(1 << 20)), u16::to_le_bytes);
+    let invalid = |line| {
+        format!(
+            "t.jsonl:{line}: the line has bytes that are invalid in its encoding; save the file as UTF-8, or name its \
+             encoding, as with --encoding windows-1252"
+        )
+    };
     for (trace, expected) in [
-        (&b"\x1f\x8b\x08\0"[..], "t.jsonl:1: the file is compressed with gzip; decompress it first"),
-        (b"\xff\xfe\n\0{", "t.jsonl:2: the line is not valid UTF-16; save the file as UTF-8"),
-        (b"\xff\xfe\0\xd8\n\0", "t.jsonl:1: the line is not valid UTF-16; save the file as UTF-8"),
+        (&b"PK\x03\x04"[..], "t.jsonl cannot be read: it is a zip archive or a spreadsheet's workbook; unpack it, or save it as CSV"),
+        (b"{\0}\0", "t.jsonl cannot be read: it looks like UTF-16 without a byte-order mark; save it as UTF-8"),
+        (b"\n\n{\"key\": \"\xe9\"}", &invalid(3)),
+        (b"\xff\xfe\n\0{", &invalid(2)),
+        (b"\xff\xfe\0\xd8\n\0", &invalid(1)),
         (&long, "t.jsonl:1: the line is longer than 1048576 bytes"),
     ] {
         assert_eq!(backtest(POLICIES, trace, "table").1.as_deref(), Some(expected));

@@ -96,14 +96,14 @@ a.2:2001:db8::1 - - [02/Mar/2026:12:00:01 +0000] "GET / HTTP/1.1" 200 1"#;
 #[test]
 fn json_lines_and_spreadsheet_exports_give_the_same_requests() {
     let csv = "Time,User ID,Tokens\n2026-03-02 12:00:01.5,\"Jü, €\",1200\n2026-03-02 12:00:00,7,2\n";
-    let utf16: Vec<u8> = csv.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let utf16: Vec<u8> = format!("\u{feff}{csv}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     let logs: [&[u8]; 12] = [
         "#Version: 1.0\n#Fields: date time user-id tokens\n2026-03-02\t12:00:01.5\tJü, €\t1200\n2026-03-02\t12:00:00\t7\t2".as_bytes(),
         csv.as_bytes(),
         &utf16,
         &gzip(&format!("\u{feff}{}", csv.replace('\n', "\r\n"))),
         &csv.replace('\n', "\r").into_bytes(),
-        b"sep=;\nExport;;\n;;\nZeit;USER_ID;tokens\n02.03.2026 12:00:01,5;J\xfc, \x80;1200,0\n2.3.26 12:00;7;2\n;;",
+        "sep=;\nExport;;\n;;\nZeit;USER_ID;tokens\n02.03.2026 12:00:01,5;Jü, €;1200,0\n2.3.26 12:00;7;2\n;;".as_bytes(),
         "date\ttime\tuserId\ttokens\n2026-03-02\t12:00:01.5\tJü, €\t1,200\n2026-03-02\t12:00:00\t 7 \t2.0".as_bytes(),
         "id,user_id,tokens,note,created\n1772452899,\"Jü, €\",1200,\"a\n\nb\",1772452801500\n1,7,2,,1772452800000"
             .as_bytes(),

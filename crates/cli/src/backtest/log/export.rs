@@ -4,7 +4,7 @@ use super::requests::Requests;
 use super::skipped::Reason;
 use crate::backtest::error::RunError;
 use crate::input::json::{self, Fidelity, JsonError, Picker};
-use crate::input::lines::{Line, Lines};
+use crate::input::lines::{INVALID_BYTES, Line, Lines};
 use crate::input::names::{self, Sampled};
 use crate::input::table::{OPEN_QUOTE, RowKind, Table};
 
@@ -34,7 +34,11 @@ pub(super) fn read_table(table: &Table, lines: &mut Lines, requests: &mut Reques
                 for (value, place) in requests.values.iter_mut().zip(&places) {
                     rows.cell(*place).clone_into(value);
                 }
-                requests.add(line.number)?;
+                // Invalid bytes in a table come from its encoding, and skipping those rows would leave out whole keys.
+                if line.has_invalid_bytes_in(&requests.values) {
+                    return Err(requests.error_at(line.number, INVALID_BYTES.into()));
+                }
+                requests.add(line)?;
             }
         }
     }
@@ -56,7 +60,7 @@ pub(super) fn read_json(lines: &mut Lines, fields: &[Sampled], requests: &mut Re
                 let message = "the key is a number with too many digits to read exactly; write it as a string";
                 return Err(requests.error_at(line.number, message.into()));
             }
-            Ok(()) => requests.add(line.number)?,
+            Ok(()) => requests.add(&line)?,
         }
     }
     match picker.wanted.iter().find(|wanted| !wanted.was_seen) {

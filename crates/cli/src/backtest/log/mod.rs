@@ -65,7 +65,7 @@ pub(super) fn read(files: &[PathBuf], selection: &Selection, progress: &mut Prog
         progress.start(&format!("reading {name}"), source.size);
         let bytes_read = source.position.clone();
         let position = || bytes_read.get();
-        let lines = Lines::new(source).map_err(unreadable)?;
+        let lines = Lines::new(source, selection.encoding).map_err(unreadable)?;
         let (mut lines, wrappers) = format::remove_wrappers(lines, selection).map_err(unreadable)?;
         let sample = lines.sample().map_err(unreadable)?;
         if sample.is_empty() {
@@ -145,7 +145,7 @@ fn read_access_log(
             value.clear();
             value.push_str(entry.get(*field));
         }
-        requests.add(line.number)?;
+        requests.add(&line)?;
     }
     Ok(all.warning(requests.file, has_host))
 }

@@ -66,7 +66,7 @@ pub(super) fn read(
             value.clear();
             value.push_str(group(&line, &captures, name));
         }
-        requests.add(line.number)?;
+        requests.add(&line)?;
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 //! A line with a missing or invalid value is skipped and counted. A value with two plausible meanings stops the run,
 //! because a guess would change the results without a sign.
 
+use encoding_rs::Encoding;
 use quorate_client::identity::ClientIp;
 use quorate_core::caps::{KEY_BYTES, UNITS};
 use quorate_core::text::number::parse_cost;
@@ -16,6 +17,7 @@ use crate::backtest::progress::Progress;
 use crate::backtest::sort::{Record, Sorter};
 use crate::input::date_order::{DateOrder, Dates};
 use crate::input::epoch::{Number, TimeUnit};
+use crate::input::lines::Line;
 use crate::input::names::{self, Sampled, quoted};
 use crate::input::time::{self, TimeError};
 
@@ -44,6 +46,8 @@ pub(crate) struct Selection {
     pub(crate) proxies: Option<ClientIp>,
     /// The conditions that a request must meet to be replayed.
     pub(crate) conditions: Vec<Condition>,
+    /// The encoding of a log without a byte-order mark.
+    pub(crate) encoding: Option<&'static Encoding>,
 }
 
 impl Selection {
@@ -192,13 +196,21 @@ impl<'a> Requests<'a> {
     }
 
     /// Adds the request that `values` describe, or counts the line as skipped or left out.
-    pub(super) fn add(&mut self, line: u64) -> Result<(), RunError> {
+    pub(super) fn add(&mut self, source: &Line) -> Result<(), RunError> {
+        let line = source.number;
         self.progress.step(|_| (self.position)());
         if !self.filter.admits(&self.values[self.selection.conditions_place()..]) {
             self.learn_from_time(line);
             return Ok(());
         }
         self.resolve_addresses();
+        // Different invalid bytes would become the same key.
+        let key = &self.values[..self.selection.key.len()];
+        if source.has_invalid_bytes_in(key) {
+            self.skipped.add(Reason::InvalidBytes, self.file, line, &key.join("|"));
+            self.learn_from_time(line);
+            return Ok(());
+        }
         let (day_first, month_first, value, limit) = match self.read(line) {
             Ok(request) => request,
             Err(Problem::Stop(message)) => return Err(self.error_at(line, message)),

@@ -83,7 +83,7 @@ pub(super) fn read(lines: &mut Lines, fields: &[Sampled], requests: &mut Request
                 value.clear();
                 value.push_str(place.and_then(|place| row.get(place).copied()).unwrap_or_default());
             }
-            requests.add(line.number)?;
+            requests.add(&line)?;
         }
     }
     match seen.iter().position(|seen| !seen) {
