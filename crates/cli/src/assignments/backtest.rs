@@ -31,7 +31,12 @@ pub(crate) struct BacktestLayout {
 }
 
 impl BacktestLayout {
-    pub(crate) fn into_layout(self, conditions: Vec<Condition>, date_order: Option<DateOrder>, encoding: Option<&'static Encoding>) -> Layout {
+    pub(crate) fn into_layout(
+        self,
+        conditions: Vec<Condition>,
+        date_order: Option<DateOrder>,
+        encoding: Option<&'static Encoding>,
+    ) -> Layout {
         Layout {
             key: self.assignments_key,
             plan: self.assignments_plan,
@@ -43,7 +48,7 @@ impl BacktestLayout {
             trim_keys: self.trim_keys,
             date_order,
             time_unit: None,
- encoding,
+            encoding,
         }
     }
 }

@@ -126,7 +126,8 @@ pub(crate) struct File {
 /// Reads the file at `path`, or standard input for `-`. `plans` are the valid names, and `defs` give their time zones.
 pub(crate) fn read(path: &Path, layout: &Layout, plans: &[String], defs: &[PolicyDef]) -> Result<File, FileError> {
     let mut rows = Collector::new(policies::name(path), layout, plans, defs);
-    let lines = Source::open(path).and_then(|source| Lines::of_listing(source, layout.encoding, ARRAY, caps::IMPORT_BYTES));
+    let lines =
+        Source::open(path).and_then(|source| Lines::of_listing(source, layout.encoding, ARRAY, caps::IMPORT_BYTES));
     let mut lines = lines.map_err(|error| rows.unreadable(error))?;
     let sample = lines.sample().map_err(|error| rows.unreadable(error))?;
     let Some(first) = sample.first() else { return rows.finish() };

@@ -56,7 +56,10 @@ pub(crate) struct Job {
 
 #[derive(Debug)]
 pub(crate) enum Input {
-    Trace { file: PathBuf, encoding: Option<&'static Encoding> },
+    Trace {
+        file: PathBuf,
+        encoding: Option<&'static Encoding>,
+    },
     Logs {
         files: Vec<PathBuf>,
         selection: Box<log::Selection>,
@@ -87,7 +90,9 @@ impl Job {
         let (mut out, mut progress) = (BufWriter::new(out), Progress::new(self.shows_progress));
         let lines = (self.output == Format::Jsonl).then_some(&mut out);
         let results = match &self.input {
-            Input::Trace { file, encoding } => trace_run::run(replay, file, *encoding, report.is_some(), lines, &mut progress),
+            Input::Trace { file, encoding } => {
+                trace_run::run(replay, file, *encoding, report.is_some(), lines, &mut progress)
+            }
             Input::Logs { files, selection, .. } => {
                 let selection = log::Selection { plans, ..(**selection).clone() };
                 log_run::run(replay, files, &selection, lines, &mut progress)

@@ -181,7 +181,8 @@ pub(crate) fn run(global: &Global, args: BacktestArgs) -> Outcome {
         proxies,
         conditions,
     });
-    let input = trace.map_or(Input::Logs { files: log, selection, policies: policy }, |file| Input::Trace { file, encoding });
+    let input =
+        trace.map_or(Input::Logs { files: log, selection, policies: policy }, |file| Input::Trace { file, encoding });
     // A bar would mix with the results that scroll by.
     let shows_progress = !(global.output == Format::Jsonl && io::stdout().is_terminal());
     let mut out = Stdout { lock: io::stdout().lock(), outlasts_reader: report.is_some() };

@@ -83,7 +83,12 @@ impl Lines {
 
     /// Like [`new`](Self::new), for a file of at most `max_bytes`. It may also be a JSON array, by itself or as the member
     /// `name` of an object. Each item is then a line.
-    pub(crate) fn of_listing(source: Source, encoding: Option<&'static Encoding>, name: &str, max_bytes: u64) -> io::Result<Lines> {
+    pub(crate) fn of_listing(
+        source: Source,
+        encoding: Option<&'static Encoding>,
+        name: &str,
+        max_bytes: u64,
+    ) -> io::Result<Lines> {
         if source.size.is_some_and(|size| size > max_bytes) {
             return Err(too_large(max_bytes));
         }
@@ -149,7 +154,8 @@ impl Splitter {
         }
         // UTF-8 passes unchanged, so that each line can tell its invalid bytes from a real U+FFFD.
         let converted = encoding.filter(|encoding| *encoding != UTF_8);
-        let decoder = DecodeReaderBytesBuilder::new().encoding(converted).utf8_passthru(true).strip_bom(true).build(input);
+        let decoder =
+            DecodeReaderBytesBuilder::new().encoding(converted).utf8_passthru(true).strip_bom(true).build(input);
         (head, input) = peek(Box::new(decoder))?;
         if array_name.is_some_and(|name| array::starts(&head, name)) {
             (head, input) = peek(Box::new(Items::new(input)))?;
@@ -158,7 +164,15 @@ impl Splitter {
         let count = |ending| head.iter().filter(|byte| **byte == ending).count();
         let ending = if count(b'\r') > 2 * count(b'\n') { b'\r' } else { b'\n' };
         let input = BufReader::with_capacity(BUFFER_BYTES, input);
-        Ok(Splitter { input, is_converted: converted.is_some(), ending, bytes: Vec::new(), lines_read: 0, bytes_read: 0, max_bytes: u64::MAX })
+        Ok(Splitter {
+            input,
+            is_converted: converted.is_some(),
+            ending,
+            bytes: Vec::new(),
+            lines_read: 0,
+            bytes_read: 0,
+            max_bytes: u64::MAX,
+        })
     }
 }
 

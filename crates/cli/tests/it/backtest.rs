@@ -229,7 +229,10 @@ fn file_that_is_not_text_is_rejected_with_the_cause() {
         )
     };
     for (trace, expected) in [
-        (&b"PK\x03\x04"[..], "t.jsonl cannot be read: it is a zip archive or a spreadsheet's workbook; unpack it, or save it as CSV"),
+        (
+            &b"PK\x03\x04"[..],
+            "t.jsonl cannot be read: it is a zip archive or a spreadsheet's workbook; unpack it, or save it as CSV",
+        ),
         (b"{\0}\0", "t.jsonl cannot be read: it looks like UTF-16 without a byte-order mark; save it as UTF-8"),
         (b"\n\n{\"key\": \"\xe9\"}", &invalid(3)),
         (b"\xff\xfe\n\0{", &invalid(2)),

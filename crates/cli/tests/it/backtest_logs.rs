@@ -125,6 +125,26 @@ fn json_lines_and_spreadsheet_exports_give_the_same_requests() {
 }
 
 #[test]
+fn invalid_bytes_matter_only_where_they_are_used() {
+    let line = |path: &[u8], agent: &[u8]| {
+        [b"192.0.2.1 - - [02/Mar/2026:12:00:00 +0000] \"GET ", path, b" HTTP/1.1\" 200 5 \"-\" \"", agent, b"\"\n"]
+            .concat()
+    };
+    let log = [line(b"/a", b"caf\xe9"), line(b"/\xff", b"-"), line("/\u{fffd}".as_bytes(), b"-")].concat();
+    assert_eq!(requests(&log, "--key ip").len(), 3);
+    assert_eq!(requests(&log, "--key path"), ["0 /a 1", "0 /\u{fffd} 1"]);
+    let policy = "[[policy]]\nname = 'p'\nalgorithm = 'fixed_window'\nlimit = 1\nwindow = '1s'";
+    let Output { out, .. } = Folder::new(policy).with("log", log).run("--log log --key path");
+    assert!(out.contains("key has invalid bytes") && out.contains("log:2"), "{out}");
+
+    let table = b"time,id,name\n2026-03-02 12:00:00,7,J\xfc \x80\n";
+    assert_eq!(requests(table, "--key id"), ["0 7 1"]);
+    assert_eq!(requests(table, "--key name --encoding windows-1252"), ["0 Jü € 1"]);
+    let Output { code, err, .. } = Folder::new(policy).with("log", table).run("--log log --key name");
+    assert!(code != 0 && err.starts_with("quorate: log:2: ") && err.contains("--encoding windows-1252"), "{err}");
+}
+
+#[test]
 fn unclear_dates_and_units_follow_a_later_line_or_a_flag() {
     assert_eq!(requests("t,k\n3/2/2026 12:00,a\n3/13/2026 12:00,b", "--key k"), ["0 a 1", "950400000 b 1"]);
     assert_eq!(requests("t,k\n2/3/2026 12:00,a\n13/3/2026 12:00,b", "--key k"), ["0 a 1", "950400000 b 1"]);
