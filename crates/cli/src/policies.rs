@@ -8,21 +8,14 @@ use quorate_core::text::{diagnostics, escape};
 use quorate_core::{AlgorithmDef, Cost, Micros, PolicyDef};
 
 use crate::caps::POLICY_FILE_BYTES;
-#[allow(deprecated)]
-pub use crate::compat::{read, read_specs};
 use crate::human::count;
 
 /// The smallest slice that a client leases: four checks of cost 1.
 const SMALLEST_SLICE: u64 = 4;
 
 /// An error from reading or parsing a policy file.
-///
-/// ```
-/// let error = quorate_cli::policies::read_file("/nowhere/policies.toml".as_ref()).unwrap_err();
-/// assert!(error.to_string().starts_with("/nowhere/policies.toml cannot be read: "));
-/// ```
 #[derive(Debug, thiserror::Error)]
-pub enum PolicyFileError {
+pub(crate) enum PolicyFileError {
     /// The file could not be read.
     #[error("{name} cannot be read: {source}")]
     Read {
@@ -43,7 +36,7 @@ pub enum PolicyFileError {
 }
 
 /// Returns the file's display name: its path, or "standard input" for `-`.
-pub fn name(file: &Path) -> String {
+pub(crate) fn name(file: &Path) -> String {
     if file.as_os_str() == "-" { "standard input".into() } else { file.display().to_string() }
 }
 
@@ -51,19 +44,7 @@ pub fn name(file: &Path) -> String {
 ///
 /// # Errors
 /// Fails if the file is unreadable, too large or invalid. Parse errors include their line numbers.
-pub fn read_file(file: &Path) -> Result<PolicyFile, PolicyFileError> {
-    read_with(policy_file::parse_file, file)
-}
-
-/// Returns the policies to write if `file`, which is called `name`, is applied on top of `active`.
-pub(crate) fn merged(file: &PolicyFile, active: &[PolicyDef], name: &str) -> Result<Vec<PolicyDef>, PolicyFileError> {
-    file.merged_with(active, name).map_err(PolicyFileError::Mistakes)
-}
-
-pub(crate) fn read_with<T>(
-    parse: fn(&str, &str) -> Result<T, Vec<Problem>>,
-    file: &Path,
-) -> Result<T, PolicyFileError> {
+pub(crate) fn read_file(file: &Path) -> Result<PolicyFile, PolicyFileError> {
     // Escape the name so that it cannot break an error message across lines.
     let name = escape::line(&name(file)).into_owned();
     let bytes = match bytes(file) {
@@ -74,7 +55,12 @@ pub(crate) fn read_with<T>(
     let text = diagnostics::text(&bytes).map_err(|not| {
         PolicyFileError::Mistakes(vec![Problem { file: name.clone(), line: not.line, message: not.to_string() }])
     })?;
-    parse(text, &name).map_err(PolicyFileError::Mistakes)
+    policy_file::parse_file(text, &name).map_err(PolicyFileError::Mistakes)
+}
+
+/// Returns the policies to write if `file`, which is called `name`, is applied on top of `active`.
+pub(crate) fn merged(file: &PolicyFile, active: &[PolicyDef], name: &str) -> Result<Vec<PolicyDef>, PolicyFileError> {
+    file.merged_with(active, name).map_err(PolicyFileError::Mistakes)
 }
 
 fn bytes(file: &Path) -> io::Result<Vec<u8>> {
@@ -152,8 +138,8 @@ pub(crate) fn option_warnings(policy: &PolicyDef) -> Vec<String> {
     } else if let Some(recovery) = slow_recovery(&policy.algorithm).filter(|_| escrow > 0) {
         warnings.push(format!(
             "policy {} has an escrow and {recovery}, so a crash has a lasting cost: a leader's crash under traffic takes \
-             {} of {} from every key of its shard, and repeated crashes take up to {} from an unused key (more below \
-             cluster version 4); remove the escrow if every key must get its whole {field}",
+             {} of {} from every key of its shard, and repeated crashes take up to {} from an unused key; \
+             remove the escrow if every key must get its whole {field}",
             policy.name,
             count(escrow),
             count(limit),

@@ -13,6 +13,7 @@ pub(crate) mod times;
 
 use std::path::Path;
 
+use encoding_rs::Encoding;
 use quorate_core::{Assignment, PlanChange, PolicyDef, ScheduledChange};
 
 pub(crate) use self::backtest::BacktestLayout;
@@ -22,7 +23,7 @@ use self::rows::Collector;
 use crate::input::date_order::DateOrder;
 use crate::input::epoch::TimeUnit;
 use crate::input::json;
-use crate::input::lines::Lines;
+use crate::input::lines::{Lines, parse_encoding};
 use crate::input::source::Source;
 use crate::input::table::Table;
 use crate::{caps, policies};
@@ -35,15 +36,14 @@ pub(crate) const ARRAY: &str = "members";
 
 /// The options that say how to read a file of assignments.
 #[derive(Debug, Default, clap::Args)]
-#[non_exhaustive]
-pub struct Layout {
+pub(crate) struct Layout {
     /// Column that holds the key [default: key]
     #[arg(long, value_name = "COLUMN")]
     key: Option<String>,
     /// Column that holds the plan [default: plan]
     #[arg(long, value_name = "COLUMN")]
     plan: Option<String>,
-    /// Column that holds the original billing anchor [default: the one with "anchor" in its name]
+    /// Column that holds the original billing anchor [default: anchor, billing_anchor or billing_cycle_anchor]
     #[arg(long, value_name = "COLUMN")]
     anchor: Option<String>,
     /// Read no column as the anchor
@@ -67,6 +67,9 @@ pub struct Layout {
     /// Unit of times that are numbers [default: detected for Unix times]
     #[arg(long, value_name = "UNIT", ignore_case = true)]
     time_unit: Option<TimeUnit>,
+    /// Encoding of a file without a byte-order mark, such as windows-1252 [default: utf-8]
+    #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
+    encoding: Option<&'static Encoding>,
 }
 
 impl Layout {
@@ -118,14 +121,13 @@ pub(crate) struct File {
     /// The rows, whose keys are distinct.
     pub(crate) rows: Vec<Row>,
     pub(crate) warnings: Vec<String>,
-    /// True if no column is read as the anchor, although one is named like it and the user has not ruled that out.
-    pub(crate) ignores_anchor_column: bool,
 }
 
 /// Reads the file at `path`, or standard input for `-`. `plans` are the valid names, and `defs` give their time zones.
 pub(crate) fn read(path: &Path, layout: &Layout, plans: &[String], defs: &[PolicyDef]) -> Result<File, FileError> {
     let mut rows = Collector::new(policies::name(path), layout, plans, defs);
-    let lines = Source::open(path).and_then(|source| Lines::of_listing(source, ARRAY, caps::IMPORT_BYTES));
+    let lines =
+        Source::open(path).and_then(|source| Lines::of_listing(source, layout.encoding, ARRAY, caps::IMPORT_BYTES));
     let mut lines = lines.map_err(|error| rows.unreadable(error))?;
     let sample = lines.sample().map_err(|error| rows.unreadable(error))?;
     let Some(first) = sample.first() else { return rows.finish() };

@@ -28,7 +28,7 @@ use crate::{caps, connect, duration, retention};
 
 /// The subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
-pub enum SnapshotCommand {
+pub(crate) enum SnapshotCommand {
     /// Back up the running cluster to a file; `quorated restore` creates a new cluster from it
     Save(SaveArgs),
     /// Verify a backup file and show its contents, without contacting a cluster
@@ -37,7 +37,7 @@ pub enum SnapshotCommand {
 
 /// Arguments of `snapshot save`.
 #[derive(Debug, Args)]
-pub struct SaveArgs {
+pub(crate) struct SaveArgs {
     /// Backup file to write; with --keep, an existing directory
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -54,7 +54,7 @@ pub struct SaveArgs {
 
 /// Arguments of `snapshot inspect`.
 #[derive(Debug, Args)]
-pub struct InspectArgs {
+pub(crate) struct InspectArgs {
     /// Backup file to inspect
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -64,7 +64,7 @@ pub struct InspectArgs {
 ///
 /// # Errors
 /// Fails if the file cannot be written or read, the backup is corrupt, or the cluster cannot provide one.
-pub fn run(global: &Global, command: SnapshotCommand) -> Outcome {
+pub(crate) fn run(global: &Global, command: SnapshotCommand) -> Outcome {
     match command {
         SnapshotCommand::Save(args) => block_on(save(global, args)),
         SnapshotCommand::Inspect(args) => {
@@ -127,10 +127,7 @@ async fn save_once(global: &Global, args: &SaveArgs, interrupted: impl Future<Ou
     };
     destination.persist(new)?;
     show(global.output, &view)?;
-    // Nodes of earlier releases keep no record of backups.
-    if let Err(error) = admin.snapshot_confirm().await
-        && error.kind() != ErrorKind::Protocol
-    {
+    if let Err(error) = admin.snapshot_confirm().await {
         note(&format!("quorate: warning: the backup is saved, but the cluster's metrics may not show it: {error}"));
     }
     if let Some(keep) = args.keep {
@@ -260,9 +257,12 @@ mod tests {
     fn inspect_shows_the_cluster_version_that_a_restore_needs() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("backup");
-        let (old, new) = ("2, which every release supports", "3, which the quorated that restores it must support");
+        let (old, new) = (
+            "2, which the quorated that restores it must support",
+            "3, which the quorated that restores it must support",
+        );
         for (control, shard_version, version, text) in [
-            (control_state(1), 2, Some(1), "1, which every release supports"),
+            (control_state(1), 2, Some(1), "1, which the quorated that restores it must support"),
             (control_state(2), 2, Some(2), old),
             (control_state(3), 2, Some(3), new),
             (control_state(2), 3, Some(3), new),

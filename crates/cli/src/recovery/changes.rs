@@ -132,8 +132,8 @@ impl Logs {
         }
         if view.credit_lines == 0 && has_audit_lines {
             report.warn(format!(
-                "{name} has audit lines about credits, but none of credit_log, as with a node of release 0.5.0; send \
-                 those changes again from your payments"
+                "{name} has audit lines about credits, but none of credit_log; send those \
+                 changes again from your payments"
             ));
         }
         if view.credit_lines == 0 && !is_of_node {
@@ -177,7 +177,7 @@ impl Logs {
 
 /// Opens a log without the wrappers of container runtimes, which may split a line.
 fn open(path: &Path) -> io::Result<Lines> {
-    let mut lines = Lines::new(Source::open(path)?)?;
+    let mut lines = Lines::new(Source::open(path)?, None)?;
     let [docker, ..] = Wrapper::candidates(lines.sample()?);
     Ok(Wrapper::Cri.remove(docker.remove(lines)))
 }

@@ -1,6 +1,6 @@
 //! `plan assign`, `plan unassign` and `plan unschedule`: one change of one key.
 
-use clap::{ArgMatches, Args, FromArgMatches};
+use clap::Args;
 use quorate_client::admin::{Admin, PlanChangeResult};
 use quorate_core::{ChangeTime, PlanChange, Stamp};
 
@@ -14,8 +14,7 @@ use crate::views::plans::AssignedView;
 
 /// The options of an assignment or its removal.
 #[derive(Debug, Args)]
-#[non_exhaustive]
-pub struct ChangeOptions {
+pub(crate) struct ChangeOptions {
     /// Schedule the change for period-end, or for a time such as 2026-04-15T10:22:00Z or Unix seconds [default: now]
     #[arg(long, value_name = "WHEN", value_parser = parse_at)]
     at: Option<ChangeTime>,
@@ -35,32 +34,6 @@ impl ChangeOptions {
 
 pub(super) fn parse_at(text: &str) -> Result<ChangeTime, ArgumentError> {
     parse_when(text, ChangeTime::PeriodEnd, "now")
-}
-
-/// The value of `--anchor` with its zone, which the released field cannot hold. It adds no flag.
-#[doc(hidden)]
-#[derive(Debug)]
-pub struct AnchorZone(pub(super) Option<WrittenAnchor>);
-
-impl Args for AnchorZone {
-    fn augment_args(command: clap::Command) -> clap::Command {
-        command
-    }
-
-    fn augment_args_for_update(command: clap::Command) -> clap::Command {
-        command
-    }
-}
-
-impl FromArgMatches for AnchorZone {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        Ok(AnchorZone(matches.get_raw("anchor").and_then(|mut texts| texts.next()?.to_str()?.parse().ok())))
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        *self = AnchorZone::from_arg_matches(matches)?;
-        Ok(())
-    }
 }
 
 pub(super) async fn run(

@@ -25,11 +25,8 @@ pub(super) async fn run(admin: &Admin, path: &Path, layout: &Layout, dry_run: bo
         |failure: Failure| Failure { message: format!("{}; nothing was changed", failure.message), ..failure };
     let plans = Vec::from_iter(admin.plan_list().await?.into_iter().map(|plan| plan.name));
     let file = assignments::read(path, layout, &plans, &zones::policies(admin, None).await);
-    let mut file = file.map_err(Failure::failed).map_err(unchanged)?;
+    let file = file.map_err(Failure::failed).map_err(unchanged)?;
     warn(file.warnings);
-    if file.ignores_anchor_column {
-        Box::pin(keep_anchors(admin, &mut file.rows)).await.map_err(unchanged)?;
-    }
     let name = policies::name(path);
     let mut tally = Box::pin(foresee(admin, &name, &file.rows, dry_run)).await.map_err(unchanged)?;
     let mut outcome = Ok(());
@@ -47,18 +44,6 @@ fn warn(warnings: impl IntoIterator<Item = String>) {
     }
 }
 
-/// Gives each row without an anchor the one that its key has.
-async fn keep_anchors(admin: &Admin, rows: &mut [Row]) -> Result<(), Failure> {
-    let effects = effects::from_listing(admin, rows).await?;
-    let anchors = Vec::from_iter(effects.map(|effect| effect.previous.assignment?.anchor));
-    for (row, anchor) in rows.iter_mut().zip(anchors) {
-        if let Some(assignment) = &mut row.assignment {
-            assignment.anchor = assignment.anchor.or(anchor);
-        }
-    }
-    Ok(())
-}
-
 /// Fails if the cluster would refuse any of `rows`. For a `dry_run`, the tally is complete.
 async fn foresee<'a>(admin: &Admin, file: &'a str, rows: &'a [Row], dry_run: bool) -> Result<Tally<'a>, Failure> {
     let mut tally = Tally { file, added_by_tag: effects::tags(rows), ..Tally::default() };
@@ -72,19 +57,16 @@ async fn foresee<'a>(admin: &Admin, file: &'a str, rows: &'a [Row], dry_run: boo
             }
             Err(error) => error,
         };
-        // There are no previews below cluster version 5, nor for a role that may only read.
+        // There are no previews for a role that may only read.
         match error.kind() {
             ErrorKind::Invalid => return Err(Box::pin(blame(admin, file, batch, error)).await),
-            ErrorKind::Conflict if !has_schedules => {}
             ErrorKind::Forbidden if !has_schedules && dry_run => {
                 warn([format!("the import would be refused: {error}")])
             }
             _ => return Err(error.into()),
         }
-        if dry_run || !tally.added_by_tag.is_empty() {
-            let rest = &rows[index * BATCH_ROWS..];
-            tally.extend(rest, effects::from_listing(admin, rest).await?);
-        }
+        let rest = &rows[index * BATCH_ROWS..];
+        tally.extend(rest, effects::from_listing(admin, rest).await?);
         break;
     }
     if tally.full_tags.total > 0 {

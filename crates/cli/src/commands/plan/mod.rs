@@ -10,12 +10,12 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use quorate_client::admin::Admin;
-use quorate_core::{Anchor, Assignment, PlanChange, Stamp, Subscription};
+use quorate_core::{Assignment, PlanChange, Stamp, Subscription};
 
-pub use self::change::{AnchorZone, ChangeOptions};
-pub use self::sync::SyncArgs;
-pub use crate::assignments::Layout;
-use crate::assignments::times::{parse_anchor, parse_instant};
+use self::change::ChangeOptions;
+use self::sync::SyncArgs;
+use crate::assignments::Layout;
+use crate::assignments::times::{WrittenAnchor, parse_instant};
 use crate::connect;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
@@ -25,31 +25,24 @@ use crate::views::plans::{AssignmentView, MemberView, PlansView};
 
 /// The subcommands of `plan`. Plans are defined in policy files.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
-pub enum PlanCommand {
+pub(crate) enum PlanCommand {
     /// Assign a key to a plan, replacing its plan and its anchor
     #[command(after_help = "The key keeps its usage, and a larger capacity is available to it at once. \
                             Plans are the [[plan]] tables of `quorate policy apply`.")]
-    #[non_exhaustive]
     Assign {
         /// Key to assign
         key: String,
         /// Name of the plan
         plan: String,
-        // Precedes `anchor`, whose parser takes the text away.
-        #[doc(hidden)]
-        #[command(flatten)]
-        zone: AnchorZone,
         /// The subscription's original billing anchor, such as 2026-01-31T10:22:00Z or Unix seconds; not the start of its
         /// current period, which a short month may have moved [default: the policy's]
-        #[arg(long, value_name = "TIME", value_parser = parse_anchor)]
-        anchor: Option<Anchor>,
+        #[arg(long, value_name = "TIME")]
+        anchor: Option<WrittenAnchor>,
         /// The options of the change.
         #[command(flatten)]
         options: ChangeOptions,
     },
     /// Return a key to its policies' own numbers
-    #[non_exhaustive]
     Unassign {
         /// Key whose assignment to end
         key: String,
@@ -61,7 +54,6 @@ pub enum PlanCommand {
     #[command(alias = "list")]
     Ls,
     /// List the assigned keys, with their scheduled changes
-    #[non_exhaustive]
     Members {
         /// List only the keys of this plan
         plan: Option<String>,
@@ -73,7 +65,6 @@ pub enum PlanCommand {
     #[command(after_help = "The file is CSV with the columns key, plan and optionally anchor, or has one JSON object \
                             with those fields per line. It may also be the CSV or JSON of `plan members`, with \
                             its scheduled changes. Keys that it does not name keep their plans.")]
-    #[non_exhaustive]
     Import {
         /// File to read, or - for standard input
         #[arg(value_name = "FILE", required_unless_present = "file")]
@@ -89,7 +80,6 @@ pub enum PlanCommand {
         layout: Layout,
     },
     /// Remove a key's scheduled change
-    #[non_exhaustive]
     Unschedule {
         /// Key whose scheduled change to remove
         key: String,
@@ -104,7 +94,6 @@ pub enum PlanCommand {
         after_help = "Get it before you read the subscription from the billing system. It is valid for an hour, \
                             or until the key's next sync, assignment or removal."
     )]
-    #[non_exhaustive]
     Revision {
         /// Key whose revision to print
         key: String,
@@ -114,9 +103,10 @@ pub enum PlanCommand {
 pub(super) async fn run(global: &Global, command: PlanCommand) -> Outcome {
     let admin = connect::admin(global)?;
     match command {
-        PlanCommand::Assign { key, plan, zone, anchor, options } => {
-            let change = PlanChange::assign(Assignment::new(key, plan).with_anchor(anchor));
-            change::run(&admin, global.output, options.apply_to(change), zone.0).await?;
+        PlanCommand::Assign { key, plan, anchor, options } => {
+            let assignment = Assignment::new(key, plan).with_anchor(anchor.as_ref().map(|written| written.anchor));
+            let change = PlanChange::assign(assignment);
+            change::run(&admin, global.output, options.apply_to(change), anchor).await?;
         }
         PlanCommand::Unassign { key, options } => {
             change::run(&admin, global.output, options.apply_to(PlanChange::unassign(key)), None).await?;

@@ -9,25 +9,25 @@ use quorate_client::admin::CreatedCluster;
 use quorate_core::text::escape;
 use serde::Serialize;
 
-pub use self::nodes::NodeView;
+pub(crate) use self::nodes::NodeView;
 pub(crate) use self::nodes::nodes_table;
 pub(crate) use self::shards::{NEARLY_FULL, shards_table};
-pub use self::shards::{ReplicaView, ShardView};
+pub(crate) use self::shards::{ReplicaView, ShardView};
 use crate::output::View;
 use crate::views::hex;
 use crate::views::security::security_tables;
 
 /// A newly initialized cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct InitView {
+pub(crate) struct InitView {
     /// The cluster's ID in hex.
-    pub cluster_id: String,
+    pub(crate) cluster_id: String,
     /// The cluster's name.
-    pub name: String,
+    pub(crate) name: String,
     /// The node IDs, in the order of `--nodes`.
-    pub nodes: Vec<u64>,
+    pub(crate) nodes: Vec<u64>,
     /// The number of shards.
-    pub shards: u32,
+    pub(crate) shards: u32,
 }
 
 impl View for InitView {
@@ -55,28 +55,28 @@ impl From<CreatedCluster> for InitView {
 
 /// The status of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct StatusView {
+pub(crate) struct StatusView {
     /// True if every node is reachable and has no warnings, every shard has a leader and a full set of working
     /// replicas, and no policy or principal was recently refused memory.
-    pub healthy: bool,
+    pub(crate) healthy: bool,
     /// True if the contacted node belongs to a cluster and has heard from it. If false, `nodes` lists only that node.
-    pub in_cluster: bool,
+    pub(crate) in_cluster: bool,
     /// The reasons why the cluster is unhealthy.
-    pub problems: Vec<String>,
+    pub(crate) problems: Vec<String>,
     /// The cluster's ID in hex.
-    pub cluster_id: String,
+    pub(crate) cluster_id: String,
     /// The cluster's name.
-    pub name: String,
+    pub(crate) name: String,
     /// The version of the topology.
-    pub epoch: u64,
+    pub(crate) epoch: u64,
     /// The version of the policy set.
-    pub policy_version: u64,
+    pub(crate) policy_version: u64,
     /// The nodes, sorted by ID.
-    pub nodes: Vec<NodeView>,
+    pub(crate) nodes: Vec<NodeView>,
     /// The control group, shown as shard 0.
-    pub control: Option<ShardView>,
+    pub(crate) control: Option<ShardView>,
     /// The shards, sorted by ID.
-    pub shards: Vec<ShardView>,
+    pub(crate) shards: Vec<ShardView>,
 }
 
 impl StatusView {
@@ -133,7 +133,7 @@ mod tests {
     use quorate_proto::v1;
 
     use super::*;
-    use crate::views::fixtures::{kill, set_standing, status, view};
+    use crate::views::fixtures::{kill, set_standing, status, view, warn};
 
     #[test]
     fn records_count_toward_a_full_shard() {
@@ -150,8 +150,8 @@ mod tests {
 cluster quorate (ab01)  topology 1  policy set 2  healthy
 
 NODE  ADDRESS         ZONE  STATE  REPLICAS  LEADS  UP FOR   CLOCK     LOG  VERSION  SUPPORTS
-n1    127.0.0.1:7600  -     up            1      1    1m5s  -1.5ms  64 MiB  0.1.0    cluster version 3
-n2    127.0.0.1:7601  -     up            1      1    1m5s  -1.5ms  64 MiB  0.1.0    cluster version 3
+n1    127.0.0.1:7600  -     up            1      1    1m5s  -1.5ms  64 MiB  0.7.0    cluster version 8
+n2    127.0.0.1:7601  -     up            1      1    1m5s  -1.5ms  64 MiB  0.7.0    cluster version 8
 
   SHARD  LEADER  TERM  COMMITTED  APPLIED    LOG   KEYS  REPLICAS
 control  n2         1          4        4  2 KiB      -  n1 n2
@@ -175,7 +175,7 @@ control  n2         1          4        4  2 KiB      -  n1 n2
         let mut status = status(4, &[&[1, 2, 3], &[1, 2, 4]]);
         set_standing(&mut status, 3, v1::node::Standing::Leaving);
         set_standing(&mut status, 4, v1::node::Standing::Joining);
-        status.nodes[2].warnings = vec!["its disk is 93 % full; free up space".into()];
+        warn(&mut status.nodes[2], "its disk is 93 % full", "free up space");
         status.shards[0].moving_to = vec![1, 2, 4];
         status.shards[0].replicas.push(v1::ReplicaStatus { node: 4, term: 2, ..Default::default() });
         kill(&mut status, 3);
@@ -185,10 +185,10 @@ control  n2         1          4        4  2 KiB      -  n1 n2
             nodes,
             "\
 NODE  ADDRESS         ZONE  STATE                 REPLICAS  LEADS  UP FOR   CLOCK     LOG  VERSION  SUPPORTS
-n1    127.0.0.1:7600  -     up                           2      1    1m5s  -1.5ms  64 MiB  0.1.0    cluster version 3
-n2    127.0.0.1:7601  -     problem                      2      1    1m5s  -1.5ms  64 MiB  0.1.0    cluster version 3
+n1    127.0.0.1:7600  -     up                           2      1    1m5s  -1.5ms  64 MiB  0.7.0    cluster version 8
+n2    127.0.0.1:7601  -     problem                      2      1    1m5s  -1.5ms  64 MiB  0.7.0    cluster version 8
 n3    127.0.0.1:7602  -     unreachable, leaving         1      -       -       -       -  -        -
-n4    127.0.0.1:7603  -     up, joining                  2      1    1m5s  -1.5ms  64 MiB  0.1.0    cluster version 3"
+n4    127.0.0.1:7603  -     up, joining                  2      1    1m5s  -1.5ms  64 MiB  0.7.0    cluster version 8"
         );
         assert!(shards.contains("  n1 n2 n3! n4 (learner) → n1 n2 n4\n"), "{shards}");
     }
