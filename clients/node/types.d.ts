@@ -158,13 +158,13 @@ export interface WithCredits {
 }
 
 export interface Adjusted extends Allowance, WithCredits, Replayable {
-  /** The units that a negative adjustment has given back. It is absent below cluster version 7. */
+  /** The units that a negative adjustment has given back. */
   givenBack?: number;
 }
 
 export interface Verdict extends Allowance, WithCredits {
   allowed: boolean;
-  /** The cause of a denial. It is absent if this client has denied by itself, or the gateway is older than 0.5.0. */
+  /** The cause of a denial. It is absent if this client has denied by itself. */
   reason?: DenialReason;
   /** For a denial, the wait until the same check would be allowed. It is absent if waiting alone cannot help. */
   retryAfterMs?: number;
@@ -346,7 +346,7 @@ export interface AddCreditsOptions extends LotOptions {
 
 export interface VoidCreditsOptions extends LotOptions {
   /**
-   * Takes back only this many of the lot's units, in all: the largest number received counts. Needs cluster version 7.
+   * Takes back only this many of the lot's units, in all: the largest number received counts.
    * To void the whole lot, leave the member out: `units: undefined` is a `TypeError`.
    */
   units?: number | undefined;
@@ -355,7 +355,7 @@ export interface VoidCreditsOptions extends LotOptions {
 export interface ListCreditsOptions extends CallOptions {
   /** Lists only lower balances. */
   below?: number | undefined;
-  /** Lists each key's lots too. Needs cluster version 7. */
+  /** Lists each key's lots too. */
   lots?: boolean | undefined;
 }
 
@@ -377,9 +377,9 @@ export interface CreditLot {
   lost: number;
   expires?: string;
   voidedAt?: string;
-  /** `credits` gives this and `spent` only with `details`. It is absent if the lot was added below cluster version 7. */
+  /** Absent if the cluster has not stored the time. */
   addedAt?: string;
-  /** The units that the key has used. Gateways up to release 0.5.0 leave it out. */
+  /** The units that the key has used. */
   spent?: number;
   /** The units of its largest partial void. */
   voidUnits?: number;
@@ -608,7 +608,7 @@ export class Client {
   /** Ends a lot. If it has not been added yet, adding it will do nothing. */
   voidCredits(policy: string, key: Key, options: VoidCreditsOptions): Promise<Credited>;
   /** Returns a key's balance and lots. */
-  credits(policy: string, key: Key, options?: { details?: boolean | undefined } & CallOptions): Promise<KeyCredits>;
+  credits(policy: string, key: Key, options?: CallOptions): Promise<KeyCredits>;
   /** Yields the keys that have a debt or a lot, and with `below` only lower balances. The timeout applies to each page. */
   listCredits(policy: string, options?: ListCreditsOptions): AsyncIterable<KeyBalance & { lots?: CreditLot[] }>;
 }

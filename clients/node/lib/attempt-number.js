@@ -1,7 +1,7 @@
 // The random number by which the cluster knows which calls hold the grant of an application's request ID.
 //
-// A call keeps its number across resends and successors. The cluster refunds a grant when its last holder gives up. Old
-// gateways, and clusters below version 7, ignore these headers. An answer repeats the number if it has taken effect.
+// A call keeps its number across resends and successors. The cluster refunds a grant when its last holder gives up. A proxy
+// may drop these headers, so an answer repeats the number if it has taken effect.
 "use strict";
 /** @import { Answer } from "./transport.js" */
 

@@ -30,7 +30,7 @@ function limitBody(one) {
  */
 function reservedBody(one) {
   const { fixed, ...limit } = only(one, ["policy", "key", "fixed"], AMOUNTS);
-  return { ...limitBody(limit), fixed: unlessFalse(fixed) };
+  return { ...limitBody(limit), fixed };
 }
 
 /**
@@ -58,15 +58,6 @@ function amountsBody(actual) {
 function single(policy, key, options, names) {
   const { cost, limit, windowMs, leave, ...others } = only(options, AMOUNTS, names);
   return [{ policy, key, cost, limit, windowMs, leave }, others];
-}
-
-/**
- * Leaves out a flag at its default, because an older gateway refuses the members that it does not know.
- * @param {boolean | undefined} flag
- * @returns {true | undefined}
- */
-function unlessFalse(flag) {
-  return flag === false ? undefined : flag;
 }
 
 /**
@@ -102,4 +93,4 @@ function overrideBody({ limit, windowMs, anchor, capacity, refill, queue, rate, 
   return { limit, window_ms: windowMs, anchor, capacity, refill, queue, rate, unlimited, ttl_ms: ttlMs, reason };
 }
 
-module.exports = { amountsBody, blockDuration, keyText, limitBody, lotId, overrideBody, reservedBody, single, unlessFalse };
+module.exports = { amountsBody, blockDuration, keyText, limitBody, lotId, overrideBody, reservedBody, single };

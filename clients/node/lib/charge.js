@@ -18,9 +18,6 @@ const { proxyStatuses } = require("./error.js");
  * @property {boolean} [isMiddleware] Whether middleware has made it under the application's ID.
  */
 
-/** The refusals of a gateway without the route, of a cluster below version 7, and of a proxy that does not forward it. */
-const NO_GIVE_UPS = ["not_found", "unsupported", "protocol"];
-
 /**
  * The replays that middleware has answered with success. It is too late to give them up, so a refund undoes their whole ID.
  * @type {WeakSet<Api.Decision>}
@@ -71,12 +68,12 @@ function mayBeOutage(error) {
 }
 
 /**
- * Returns whether the error of a give-up means that only a refund can undo the charge.
+ * Returns whether the error of a give-up is a proxy's refusal, so that only a refund can undo the charge.
  * @param {any} error
  * @returns {boolean}
  */
 function lacksGiveUps(error) {
-  return NO_GIVE_UPS.includes(error?.code) && !mayBeOutage(error);
+  return error?.code === "protocol" && !mayBeOutage(error);
 }
 
 /**

@@ -4,7 +4,7 @@
 /** @import { Charge } from "./charge.js" */
 /** @import { Answer, Call } from "./transport.js" */
 
-const { amountsBody, blockDuration, keyText, limitBody, lotId, overrideBody, reservedBody, single, unlessFalse } = require("./bodies.js");
+const { amountsBody, blockDuration, keyText, limitBody, lotId, overrideBody, reservedBody, single } = require("./bodies.js");
 const { chargeName, earlierGrants, giveUpBody, lacksGiveUps, mayBeOutage, refundBody, servedReplays } = require("./charge.js");
 const { Decider } = require("./decider.js");
 const { QuorateError } = require("./error.js");
@@ -258,7 +258,7 @@ class Client {
   async resetOutcome(policy, key, options = {}) {
     only(options, CALL);
     const answer = await this.#operate({ route: "reset", body: { policy, key: keyText(key) } }, options);
-    return { hadState: false, ...camelCased(answer.body) };
+    return camelCased(answer.body);
   }
 
   /** @type {Api.Client["planRevision"]} */
@@ -302,7 +302,7 @@ class Client {
 
   /** @type {Api.Client["planMembers"]} */
   planMembers(plan, options = {}) {
-    const upcoming = unlessFalse(only(options, CALL, ["upcoming"]).upcoming);
+    const { upcoming } = only(options, CALL, ["upcoming"]);
     return listing(
       (page) => this.#read("plans/members", { plan, upcoming, page }, options),
       (body) => rows(body, "members").map(withScheduled),
@@ -344,21 +344,14 @@ class Client {
 
   /** @type {Api.Client["credits"]} */
   async credits(policy, key, options = {}) {
-    const { details } = only(options, CALL, ["details"]);
-    const credits = withLots(await this.#read("credits/get", { policy, key: keyText(key) }, options));
-    // Programs may compare or store a whole lot, so it has further members only on request.
-    for (const lot of details ? [] : credits.lots) {
-      delete lot.addedAt;
-      delete lot.spent;
-    }
-    return credits;
+    return withLots(await this.#read("credits/get", { policy, key: keyText(key) }, only(options, CALL)));
   }
 
   /** @type {Api.Client["listCredits"]} */
   listCredits(policy, options = {}) {
     const { below, lots } = only(options, CALL, ["below", "lots"]);
     return listing(
-      (page) => this.#read("credits/list", { policy, below, lots: unlessFalse(lots), page }, options),
+      (page) => this.#read("credits/list", { policy, below, lots, page }, options),
       (body) => rows(body, "balances").map(lots ? withLots : camelCased),
     );
   }
@@ -382,7 +375,7 @@ class Client {
    * @returns {Promise<Api.PlanChangeResult>}
    */
   async #changePlan(route, target, options) {
-    const body = { ...target, at: options.at, end_period: unlessFalse(options.endPeriod), as_of: options.asOf };
+    const body = { ...target, at: options.at, end_period: options.endPeriod, as_of: options.asOf };
     return { ignored: false, warnings: [], ...withScheduled(await this.#changeKey(route, body, options)) };
   }
 

@@ -57,7 +57,7 @@ class Decider {
   constructor(transport, { onUnavailable, proxyRetries, keepDenials }) {
     this.#transport = transport;
     this.#onUnavailable = parseFallback(onUnavailable ?? "throw");
-    this.#identityState = { proxyRetries: Boolean(proxyRetries), keepDenials: keepDenials ?? true, usesKeysUntil: 0 };
+    this.#identityState = { proxyRetries: Boolean(proxyRetries), keepDenials: keepDenials ?? true };
     this.refunds = new Refunds(transport);
     this.operationTimeoutMs = transport.operationTimeoutMs;
   }
@@ -99,7 +99,7 @@ class Decider {
     const isDeferred = isPlain && isLeftToGateway && !isRefundedLater;
     let identity = this.identity(options, { isOptional: isPlain, isDeferred, isRefundedLater, supersedes });
     while (identity.position <= MAX_SUCCESSORS + 1) {
-      // A gateway that ignores the number could refund a grant on which a repeat passes, unless that has `chargeIfRefunded`.
+      // If a proxy drops the number, the gateway could refund a grant on which a repeat passes, unless that has `chargeIfRefunded`.
       const charge = { route: "check", body, identity, headers: chargeIfRefunded ? headers : undefined, isMiddleware };
       const result = await (refundIfLate ? this.#chargeOrUndo(charge, options) : this.charge(charge, options));
       // The caller of a plain check would take the client's own retry for a repeat of its request.

@@ -1,6 +1,6 @@
 // The request ID or idempotency key by which the cluster recognizes the attempts of one call.
 //
-// Invariant: all attempts of a call that may have been executed have the same kind of identity.
+// Invariant: a call drops its identity only if none of its attempts can have been executed.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 /** @import { Superseded } from "./attempt-number.js" */
@@ -9,29 +9,24 @@
 const { AttemptNumber, tookEffect } = require("./attempt-number.js");
 const { sha256 } = require("./keys.js");
 
-/** How long generated identities are keys after a refusal, before request IDs are tried again. */
-const PROBE_INTERVAL_MS = 300_000;
 const DEFAULT_TTL_MS = 600_000;
 /** An optional ID only has to outlast its call and its refund. */
 const OPTIONAL_TTL_MS = 60_000;
 const SHORTEST_TTL_MS = 10_000;
 const LONGEST_TTL_MS = 86_400_000;
 const REFUND_IF_LATE = { "quorate-refund-if-late": "true" };
-/** The refusals of a gateway without request IDs, and of a cluster without them. */
-const UNSUPPORTED = ["malformed", "unsupported"];
-/** The errors that come only after the call's record was read, or from a cluster without such records. */
-const CONCLUSIVE = ["idempotency_key_reused", "full", "cost_above_max", "unknown_policy", "unsupported"];
+/** The errors that come only after the call's record was read. */
+const CONCLUSIVE = ["idempotency_key_reused", "full", "cost_above_max", "unknown_policy"];
 
 /**
  * @typedef {object} SharedState The state that all calls of a client share.
  * @property {boolean} proxyRetries
  * @property {boolean} keepDenials
- * @property {number} usesKeysUntil A time of `performance.now`.
  */
 
 /**
  * @typedef {object} Purpose
- * @property {boolean} [isOptional] Whether the call goes on without an identity if the cluster takes no request ID.
+ * @property {boolean} [isOptional] Whether the call goes on without an identity if the shard has no memory for its answer.
  * @property {boolean} [isDeferred] Whether the first attempt has no identity, and asks the gateway to refund a late grant.
  * @property {boolean} [isRefundedLater] Whether an optional ID must also outlast the work that follows the call.
  * @property {number} [waitMs] How long the call may wait. Its answers are kept that much longer.
@@ -48,7 +43,7 @@ class Identity {
   #keepsDenial;
   /** Whether the caller or a proxy may have made an attempt that this client has not seen. */
   #hasUnseenAttempt;
-  #hasFallenBack = false;
+  #hasDroppedId = false;
   /** Whether an attempt has failed after it may have been executed, and none has been answered since. */
   mayHaveCharged = false;
   /** Whether a proxy may have sent a copy with this call's attempt number, which no error of the gateway covers. */
@@ -89,7 +84,7 @@ class Identity {
     this.#text = requestId ?? key;
     this.isGenerated = requestId === undefined && key === undefined;
     this.number = supersedes && requestId !== undefined ? new AttemptNumber(supersedes) : undefined;
-    this.#isKey = this.isGenerated ? performance.now() < shared.usesKeysUntil : key !== undefined;
+    this.#isKey = key !== undefined;
     this.#isOptional = isOptional;
     this.isDeferred = isDeferred;
     this.#ttlMs = isOptional && !isRefundedLater ? OPTIONAL_TTL_MS : requestTtlMs;
@@ -105,9 +100,9 @@ class Identity {
     return (this.#text ??= crypto.randomUUID());
   }
 
-  /** Whether the attempts carry no identity, and so are not safe to repeat. A key would store every denial of a flood. */
+  /** Whether the attempts carry no identity, and so are not safe to repeat. */
   get isDropped() {
-    return this.isDeferred || (this.#isOptional && this.#isKey);
+    return this.isDeferred || this.#hasDroppedId;
   }
 
   /**
@@ -147,34 +142,13 @@ class Identity {
   }
 
   /**
-   * Returns whether `error` may mean that this gateway cannot serve the call's request ID.
-   * @param {Api.QuorateError} error
-   * @returns {boolean}
-   */
-  isRefusedBy(error) {
-    return !this.#isKey && UNSUPPORTED.includes(error.code);
-  }
-
-  /**
-   * Turns a generated request ID into a key, if `error` may be its refusal and no attempt can have been executed.
+   * Drops an optional request ID, if `error` says that the shard has no memory for it and no attempt can have been executed.
    * @param {Api.QuorateError} error Its `mayHaveCharged` must cover all attempts.
-   * @returns {boolean} Whether the identity has changed.
+   * @returns {boolean} Whether the call is worth another attempt.
    */
-  fallBack(error) {
-    if (this.#isKey || this.isDeferred || !this.isGenerated || error.mayHaveCharged) return false;
-    if (this.#isOptional && error.code === "full") {
-      this.#isKey = true;
-      return true;
-    }
-    // A proxy may have reached a newer gateway before the one that refused, so only later calls can use keys.
-    if (this.#shared.proxyRetries && !this.#isOptional && error.code === "malformed") {
-      this.#shared.usesKeysUntil = performance.now() + PROBE_INTERVAL_MS;
-      return false;
-    }
-    // Nodes that authenticate their callers forbid the calls that they do not know.
-    if (!this.isRefusedBy(error) && error.code !== "forbidden") return false;
-    this.#isKey = true;
-    this.#hasFallenBack = true;
+  dropId(error) {
+    if (!this.#isOptional || this.isDropped || error.code !== "full" || error.mayHaveCharged) return false;
+    this.#hasDroppedId = true;
     return true;
   }
 
@@ -185,7 +159,7 @@ class Identity {
    * @returns {boolean} Whether the call is worth another attempt.
    */
   skipDenial(error) {
-    const isOptional = this.#keepsDenial && this.isGenerated && !this.#isKey && !this.#shared.proxyRetries;
+    const isOptional = this.#keepsDenial && this.isGenerated && !this.#shared.proxyRetries;
     if (!isOptional || error.code !== "full" || error.mayHaveCharged) return false;
     this.#keepsDenial = false;
     return true;
@@ -213,7 +187,7 @@ class Identity {
   }
 
   /**
-   * Records that the call has an answer. Only that shows that a refusal was about the request ID.
+   * Records that the call has an answer.
    * @param {Answer} answer
    * @returns {void}
    */
@@ -221,7 +195,6 @@ class Identity {
     // If the gateway has answered in place of the cluster, that may still execute the call.
     this.mayHaveCharged = answer.body.degraded === true;
     if (this.number) this.numberTookEffect = tookEffect(answer);
-    if (this.#hasFallenBack) this.#shared.usesKeysUntil = performance.now() + PROBE_INTERVAL_MS;
   }
 }
 

@@ -1,7 +1,7 @@
 // Gives back the charges of calls whose callers got no grant: they were canceled, or the answer came too late.
 //
 // A call with an attempt number gives up, and the cluster decides whether that ends the grant. Other calls are refunded, as are
-// all calls if the gateway or the cluster takes no give-ups, or a proxy does not forward them.
+// all calls if a proxy does not forward give-ups or attempt numbers.
 //
 // Invariant: only a call's own grant is refunded. Under the application's ID a replay may be the grant of another call, which
 // was served, so only an answer that is no replay proves ownership. Until such a refund has ended, it holds back this client's
@@ -68,7 +68,7 @@ class Refunds {
     this.route = new GiveUpRoute(transport);
   }
 
-  /** @param {boolean} areTaken Whether the latest answer has shown that the gateway and the cluster take give-ups. */
+  /** @param {boolean} areTaken Whether the latest answer has shown that give-ups and attempt numbers reach the gateway. */
   recordGiveUps(areTaken) {
     this.#lacksGiveUps = !areTaken;
     if (areTaken) this.#fallback.abort();
@@ -82,7 +82,7 @@ class Refunds {
    */
   needsLateAnswers({ identity, headers }) {
     if (!identity.number) return !identity.isGenerated;
-    // The gateway may still send a request that stays open. In doubt, it is better closed, if that makes an old gateway refund it.
+    // The gateway may still send a request that stays open. In doubt, it is better closed, if that makes the gateway undo it.
     return headers?.["quorate-refund-if-late"] ? this.#lacksGiveUps : !this.#fallback.aborted;
   }
 
@@ -160,7 +160,7 @@ class Refunds {
    * @param {Charge} charge
    * @param {Api.Decision | undefined} grant
    * @param {number} until
-   * @returns {Promise<boolean>} False if the gateway, the cluster or a proxy takes no give-ups.
+   * @returns {Promise<boolean>} False if a proxy does not forward give-ups or attempt numbers.
    */
   async #giveUp(charge, grant, until) {
     const ignored = new AbortController();
@@ -235,12 +235,12 @@ class Refunds {
       grant = await ownGrant(charge, grant);
       if (!grant) return;
     } else if (!grant && (charge.route === "reserve" || charge.body.refundable)) {
-      // A repeat gets the handle, from a gateway of any release.
+      // A repeat gets the handle.
       grant = decision(await this.#send({ ...charge, unsentSignal: undefined }, until));
       if (!grant.allowed) return;
     }
     const body = grant?.handle ? { handle: grant.handle } : refundBody(charge);
-    if (!body) return this.#warn("the gateway or the cluster took no request ID");
+    if (!body) return this.#warn("the shard had no memory for its request ID");
     await this.#send({ route: "refund", body }, until);
   }
 

@@ -32,7 +32,7 @@ const ALIGNED_WINDOWS = new Map([
  * @typedef {object} LimiterOptions The options that the library passes to `init`.
  * @property {number} windowMs
  * @property {unknown} [limit]
- * @property {unknown} [max] The name of `limit` before version 7.
+ * @property {unknown} [max] The library's other name for `limit`.
  * @property {boolean} [skipFailedRequests]
  * @property {boolean} [skipSuccessfulRequests]
  */
@@ -60,7 +60,7 @@ function verdictOf(decision) {
 }
 
 /**
- * Returns whether a denial comes from a block or a ban. Clusters below version 6 name no block.
+ * Returns whether a denial comes from a block or a ban, or has another cause than the count.
  * @param {Api.Verdict} denial
  * @returns {boolean}
  */

@@ -265,11 +265,9 @@ class Transport {
       mayHaveCharged ||= result.mayHaveCharged && !call.isReadOnly;
       result.mayHaveCharged = mayHaveCharged;
       if (identity) identity.mayHaveCharged = mayHaveCharged;
-      if (identity?.fallBack(result) || identity?.skipDenial(result)) continue;
-      // During an upgrade, only a gateway with request IDs can finish a call that may have been executed under one.
-      const needsNewerGateway = outage?.mayHaveCharged && identity?.isRefusedBy(result);
-      if (result.isUnavailable) outage = result;
-      else if (!needsNewerGateway) throw result;
+      if (identity?.dropId(result) || identity?.skipDenial(result)) continue;
+      if (!result.isUnavailable) throw result;
+      outage = result;
       this.#current = (index + 1) % this.#urls.length;
       const isRepeatable = call.isReadOnly || call.isRepeatable || (identity && !identity.isDropped);
       if (mayHaveCharged && !isRepeatable) throw result;

@@ -288,7 +288,7 @@ test("credits are added once, spent, voided and owed", async () => {
   assert.deepEqual(await client.voidCredits("wallet", "buyer", { id: "order" }), { changed: true, units: 9, balance: 0 });
   assert.equal((await client.adjust("wallet", "buyer", 2)).credits, -2);
   const [{ fromCredits, end }] = await client.usage("wallet", "buyer");
-  const { balance, lots: [{ voidedAt, addedAt, ...lot }] } = await client.credits("wallet", "buyer", { details: true });
+  const { balance, lots: [{ voidedAt, addedAt, ...lot }] } = await client.credits("wallet", "buyer");
   assert.deepEqual([fromCredits, balance, lot], [3, -2, { id: "order", units: 10, spent: 1, left: 0, lost: 9, expires: end }]);
   assert.ok(Date.parse(addedAt) <= Date.parse(voidedAt));
   assert.ok(Date.parse(voidedAt) < Date.parse(end));

@@ -207,13 +207,12 @@ test("under the application's ID, a late grant is refunded before a repeat, unle
   }
 });
 
-test("the middleware sends a plain check if its random ID is refused or turned off", async (context) => {
-  for (const code of ["malformed", "unsupported", "full"]) {
-    const seen = gateway(context, { check: [failure(code), GRANT] });
-    assert.equal((await visit({ client: new Client({ proxyRetries: true }) })).allowed, true);
-    assert.deepEqual(Object.keys(seen.check[1]), ["limits"]);
-    assert.deepEqual(Object.keys(fetch.mock.calls[1].arguments[1].headers), ["content-type"]);
-  }
+test("the middleware sends a plain check if its random ID finds no memory or is turned off", async (context) => {
+  const refused = gateway(context, { check: [failure("full"), GRANT] });
+  assert.equal((await visit({ client: new Client({ proxyRetries: true }) })).allowed, true);
+  assert.deepEqual(Object.keys(refused.check[1]), ["limits"]);
+  assert.deepEqual(Object.keys(fetch.mock.calls[1].arguments[1].headers), ["content-type"]);
+
   const seen = gateway(context, { check: [GRANT, { ...GRANT, replayed: true }] });
   await visit({ client: new Client(), refundIfLate: false });
   assert.equal((await visit({ client: new Client() })).replayed, undefined);
@@ -238,7 +237,7 @@ test("the middleware repeats only a check that was not charged, and gives the re
 
 test("a check that has lost its ID is not repeated, and an impossible refund is logged", async (context) => {
   const warn = context.mock.method(console, "warn", () => {});
-  const seen = gateway(context, { check: [failure("malformed"), failure("unavailable", true)] });
+  const seen = gateway(context, { check: [failure("full"), failure("unavailable", true)] });
   assert.equal(await visit({ client: new Client() }), 503);
   const warnings = warn.mock.calls.map((call) => call.arguments[0].match(/its refund failed|got no decision/)?.[0]).sort();
   assert.deepEqual([seen.check.length, seen.refund.length, warnings], [2, 0, ["got no decision", "its refund failed"]]);

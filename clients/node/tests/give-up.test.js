@@ -10,6 +10,7 @@ const { serve, until } = require("./cluster.js");
 
 const GRANT = { allowed: true, degraded: false, decided_by: "cluster", limits: [] };
 const DENIAL = { ...GRANT, allowed: false, status: 429, retry_after_ms: 1 };
+const NO_ROUTE = { proxyStatus: 404 };
 const NEVER = new Promise(() => {});
 const failure = (code, mayHaveCharged = false) => ({ code, detail: code, may_have_charged: mayHaveCharged });
 const successor = (id) => `after:${createHash("sha256").update(id).digest("hex")}`;
@@ -17,7 +18,8 @@ const admit = (client, options) => requestLimiter({ client, policy: "p", key: ()
 
 /**
  * Starts a gateway that answers each request by the function or the list for its route, and returns a client of it.
- * `seen` has the headers, `socket` and `body` of each route's requests. An answer with `isOld` does not repeat the attempt number.
+ * `seen` has the headers, `socket` and `body` of each route's requests. An answer with `isFiltered` does not repeat the attempt number,
+ * and one with `proxyStatus` is a proxy's.
  */
 async function start(context, routes, options) {
   const seen = { check: [], peek: [], reserve: [], refund: [], batch: [], "give-up": [] };
@@ -25,9 +27,9 @@ async function start(context, routes, options) {
     const route = request.url.replace("/v1/", "");
     const call = { ...request.headers, socket: request.socket, body: await json(request).catch(() => undefined) };
     const index = seen[route].push(call) - 1;
-    const { replayed, isOld, ...body } = await (Array.isArray(routes[route]) ? routes[route][index] : routes[route](call));
-    if (call["quorate-attempt"] && !isOld && !body.code) response.setHeader("quorate-attempt", call["quorate-attempt"]);
-    response.writeHead(200, { "idempotent-replayed": `${replayed}`, "quorate-batch": "64" }).end(JSON.stringify(body));
+    const { replayed, isFiltered, proxyStatus = 200, ...body } = await (Array.isArray(routes[route]) ? routes[route][index] : routes[route](call));
+    if (call["quorate-attempt"] && !isFiltered && !body.code) response.setHeader("quorate-attempt", call["quorate-attempt"]);
+    response.writeHead(proxyStatus, { "idempotent-replayed": `${replayed}`, "quorate-batch": "64" }).end(JSON.stringify(body));
   });
   return { seen, client: new Client({ url, timeoutMs: 60_000, ...options }) };
 }
@@ -121,14 +123,14 @@ test("a long chain of denials ends in a denial, and one of refunds in an error",
 });
 
 test("without give-ups, a late grant is refunded before a repeat, unless it is a replay", async (context) => {
-  for (const [code, replayed] of [["not_found", false], ["unsupported", false], ["unavailable", false], ["not_found", true]]) {
+  for (const [refusal, replayed] of [[NO_ROUTE, false], [failure("unavailable"), false], [NO_ROUTE, true]]) {
     const late = deferred();
     const check = () => (seen.check.length === 1 ? late : { ...GRANT, used: seen.refund.length });
-    const { client, seen } = await start(context, { check, refund: [{ changed: 1 }], "give-up": () => failure(code) });
+    const { client, seen } = await start(context, { check, refund: [{ changed: 1 }], "give-up": () => refusal });
     await abandonedCheck(client, seen);
     await assert.rejects(client.check("p", "k", { requestId: "r", refundIfLate: true, timeoutMs: 10 }), /still being refunded/);
     const repeat = admit(client);
-    late.resolve({ ...GRANT, replayed, isOld: true });
+    late.resolve({ ...GRANT, replayed, isFiltered: true });
     assert.equal((await repeat).decision.used, replayed ? 0 : 1);
   }
 });
@@ -153,10 +155,10 @@ test("once a number has taken effect, a canceled check closes its connection, an
   slow.resolve({ changed: 0 });
 });
 
-test("middleware keeps a request open beyond its timeout only for a gateway that is known to be old", async (context) => {
+test("middleware keeps a request open beyond its timeout only behind a proxy that is known to drop numbers", async (context) => {
   const late = deferred();
-  const check = (call) => ({ early: NEVER, answered: { ...GRANT, isOld: true }, late })[call.body.request_id];
-  const { client, seen } = await start(context, { check, refund: [{ changed: 1 }], "give-up": () => failure("not_found") });
+  const check = (call) => ({ early: NEVER, answered: { ...GRANT, isFiltered: true }, late })[call.body.request_id];
+  const { client, seen } = await start(context, { check, refund: [{ changed: 1 }], "give-up": () => NO_ROUTE });
   const leave = async (requestId) => {
     const stop = new AbortController();
     const leaving = { check: (policy, key, options) => client.check(policy, key, { ...options, signal: stop.signal }) };
@@ -170,7 +172,7 @@ test("middleware keeps a request open beyond its timeout only for a gateway that
   await assert.rejects(client.check("p", "k", { requestId: "early", timeoutMs: 10 }), /gave no answer/);
   await admit(client, { requestId: () => "answered" });
   await leave("late");
-  late.resolve({ ...GRANT, isOld: true });
+  late.resolve({ ...GRANT, isFiltered: true });
   await until(() => seen.refund.length === 1);
   assert.equal(seen.refund[0].body.check.request_id, "late");
 });

@@ -14,7 +14,6 @@ const POLICIES = `policy = [
     { name = "burst", algorithm = "sliding_log", limit = 1, window = "1s" },
     { name = "pace", algorithm = "leaky_bucket", queue = 50, rate = "1/h" },
 ]`;
-const NOT_FOUND = { code: "not_found", detail: "no such route", may_have_charged: false };
 const BROKEN = { code: "internal", detail: "the answer was lost", may_have_charged: true };
 
 /** @type {Awaited<ReturnType<typeof startCluster>>} */
@@ -199,12 +198,12 @@ test("a request that other middleware has answered meanwhile is not billed", asy
   assert.deepEqual([handler.mock.callCount(), await billed("timed out")], [0, 0]);
 });
 
-test("behind an old gateway, a handler refunds only a grant that is no replay", async (context) => {
-  const routes = { "give-up": () => ({ status: 404, json: NOT_FOUND }) };
+test("behind a proxy that forwards no give-ups, a handler refunds only a grant that is no replay", async (context) => {
+  const routes = { "give-up": () => ({ status: 404, json: "no such route" }) };
   const client = await proxied(context, routes, ["quorate-attempt", "quorate-supersede"]);
-  const admit = async () => (await instance(client, [["monthly", "old"]])("order")).decision;
+  const admit = async () => (await instance(client, [["monthly", "filtered"]])("order")).decision;
   const [original, replay] = [await admit(), await admit()];
-  assert.deepEqual([await client.refund(replay), await billed("old")], [0, 1]);
-  assert.deepEqual([await client.refund(original), await billed("old")], [1, 0]);
-  assert.deepEqual([(await admit()).replayed, await billed("old")], [undefined, 1]);
+  assert.deepEqual([await client.refund(replay), await billed("filtered")], [0, 1]);
+  assert.deepEqual([await client.refund(original), await billed("filtered")], [1, 0]);
+  assert.deepEqual([(await admit()).replayed, await billed("filtered")], [undefined, 1]);
 });

@@ -12,8 +12,8 @@ const { collect, serve } = require("./cluster.js");
 const GRANT = [200, { allowed: true, degraded: false, decided_by: "cluster", limits: [] }];
 const NOT_CHARGED = [503, { code: "overloaded", detail: "busy", may_have_charged: false }];
 const UNKNOWN = [503, { code: "unavailable", detail: "no answer", may_have_charged: true }];
-const MALFORMED = [400, { code: "malformed", detail: "unknown member `request_id`", may_have_charged: false }];
-const UNSUPPORTED = [501, { code: "unsupported", detail: "too old", may_have_charged: false }];
+const MALFORMED = [400, { code: "malformed", detail: "invalid cost", may_have_charged: false }];
+const UNSUPPORTED = [501, { code: "unsupported", detail: "not supported", may_have_charged: false }];
 const FORBIDDEN = [403, { code: "forbidden", detail: "no", may_have_charged: false }];
 
 /**
@@ -63,38 +63,12 @@ test("a call that charges is repeated under one request ID, as a retry", async (
   }
 });
 
-test("a refused request ID becomes one key, and later calls use keys for five minutes", async (context) => {
-  let now = 0;
-  context.mock.method(performance, "now", () => now);
+test("a refusal ends a call that has a generated request ID", async (context) => {
   for (const refusal of [MALFORMED, UNSUPPORTED, FORBIDDEN]) {
-    const { url, seen } = await scripted(context, refusal, UNKNOWN, GRANT, GRANT, GRANT);
-    const client = new Client(url);
-    for (const step of [0, 299_999, 1]) {
-      now += step;
-      await client.reserve("p", "k");
-    }
-    assert.deepEqual(seen.map(kind), ["id+retry", "key", "key", "key", "id+retry"]);
-    assert.match(seen[1]["idempotency-key"], /^[\w-]{36}$/);
-    assert.equal(seen[2]["idempotency-key"], seen[1]["idempotency-key"]);
-    assert.notEqual(seen[3]["idempotency-key"], seen[1]["idempotency-key"]);
+    const { url, seen } = await scripted(context, refusal, GRANT);
+    await assert.rejects(new Client(url).reserve("p", "k"), { code: refusal[1].code, mayHaveCharged: false });
+    assert.deepEqual(seen.map(kind), ["id+retry"]);
   }
-});
-
-test("a call that is refused with a key too does not turn request IDs off", async (context) => {
-  const { url, seen } = await scripted(context, MALFORMED, MALFORMED, GRANT);
-  const client = new Client(url);
-  await assert.rejects(client.reserve("p", "k", { cost: -1 }), { code: "malformed" });
-  await client.reserve("p", "k");
-  assert.deepEqual(seen.map(kind), ["id+retry", "key", "id+retry"]);
-});
-
-test("a call that may have been executed keeps its request ID", async (context) => {
-  const [newer, older] = [await scripted(context, "drop", GRANT), await scripted(context, MALFORMED, GRANT)];
-  await new Client({ url: [newer.url, older.url] }).reserve("p", "k");
-  assert.deepEqual([newer.seen.map(kind), older.seen.map(kind)], [["id+retry", "id+retry"], ["id+retry"]]);
-
-  const { url } = await scripted(context, [501, { ...UNSUPPORTED[1], may_have_charged: true }], GRANT);
-  await assert.rejects(new Client(url).reserve("p", "k"), { code: "unsupported", mayHaveCharged: true });
 });
 
 test("the caller's identity is sent as it is, and never replaced", async (context) => {
@@ -107,22 +81,13 @@ test("the caller's identity is sent as it is, and never replaced", async (contex
   assert.deepEqual([seen.map(kind), seen[2]["idempotency-key"]], [["id+retry", "key", "key"], "mine"]);
 });
 
-test("behind a proxy that resends, every request ID is a retry, and an old gateway gets keys from the next call on", async (context) => {
-  const { url, seen } = await scripted(context, GRANT, GRANT, MALFORMED, GRANT);
+test("behind a proxy that resends, every request ID is a retry", async (context) => {
+  const { url, seen } = await scripted(context, GRANT, GRANT, MALFORMED);
   const client = new Client({ url, timeoutMs: 60_000, proxyRetries: true });
   await client.check("p", "k");
   await client.check("p", "k", { requestId: "r", retry: false });
   await assert.rejects(client.reserve("p", "k"), { code: "malformed", mayHaveCharged: true });
-  await client.reserve("p", "k");
-  assert.deepEqual(seen.map(kind), ["", "id+retry", "id+retry", "key"]);
-});
-
-test("behind a proxy that resends, a cluster without request IDs gets keys", async (context) => {
-  for (const refusal of [UNSUPPORTED, FORBIDDEN]) {
-    const { url, seen } = await scripted(context, refusal, GRANT);
-    await new Client({ url, proxyRetries: true }).reserve("p", "k");
-    assert.deepEqual(seen.map(kind), ["id+retry", "key"]);
-  }
+  assert.deepEqual(seen.map(kind), ["", "id+retry", "id+retry"]);
 });
 
 test("a generated request ID keeps its denial while there is memory", async (context) => {
@@ -256,10 +221,10 @@ test("a port that does not speak HTTP/1.1 is no outage", async (context) => {
   await assert.rejects(check, { code: "protocol", message: /use the port of the HTTP API/ });
 });
 
-test("all attempts of one change of a plan have one key, and no member at its default", async (context) => {
+test("all attempts of one change of a plan have one key and one body", async (context) => {
   const { url, seen } = await scripted(context, UNKNOWN, "drop", [200, {}], [200, {}]);
   const client = new Client({ url, timeoutMs: 60_000 });
-  assert.deepEqual(await client.assignPlan(7, "pro", { endPeriod: false }), { ignored: false, warnings: [] });
+  assert.deepEqual(await client.assignPlan(7, "pro"), { ignored: false, warnings: [] });
   await client.assignPlan(7, "pro");
   assert.deepEqual(seen.map(({ body }) => body), Array(4).fill({ key: "7", plan: "pro" }));
   assert.deepEqual(seen.map((one) => one["idempotency-key"] === seen[0]["idempotency-key"]), [true, true, true, false]);

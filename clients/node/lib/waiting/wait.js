@@ -9,7 +9,7 @@
 /** @import { Slots } from "./slots.js" */
 /** @import { Waiters } from "./waiters.js" */
 
-const { limitBody, reservedBody, unlessFalse } = require("../bodies.js");
+const { limitBody, reservedBody } = require("../bodies.js");
 const { isInDoubt, mayLackRollback } = require("../charge.js");
 const { QuorateError } = require("../error.js");
 const { Identity } = require("../identity.js");
@@ -103,7 +103,7 @@ class Wait {
       const result = await waiters.run(this);
       const delayMs = result.ended ? 0 : (result.delayMs ?? 0);
       const leftMs = this.#last?.leftMs ?? Infinity;
-      // The cluster cannot always deny a late slot: under an ID `max_delay_ms` is constant, and old gateways bound no reservation.
+      // The cluster cannot always deny a late slot: under an ID `max_delay_ms` is constant, and a proxy may drop a reservation's bound.
       const isLate = delayMs > leftMs && !(this.#identity && result.replayed);
       if (isLate) isKept = false;
       else if (delayMs > 0) await sleep(delayMs, this.signal);
@@ -173,7 +173,7 @@ class Wait {
     const delayMs = Math.min(this.#identity ? this.#waitMs : leftMs, LONGEST_DELAY_MS);
     if (this.#route === "check") {
       const needsHandle = Boolean(refundable || (this.signal && !this.#identity));
-      return { limits, max_delay_ms: delayMs, refundable: unlessFalse(needsHandle) };
+      return { limits, max_delay_ms: delayMs, refundable: needsHandle || undefined };
     }
     const ownMs = ttlMs ?? RESERVATION_TTL_MS;
     // The gateway must see a bad value as it is.
