@@ -116,7 +116,7 @@ class CountingClient:
 def count_calls(cluster: Cluster) -> None:
     print("\n| options | calls to the cluster per Flask-Limiter request |\n|---|---|")
     with quorate.Client(cluster.endpoints, timeout=5, remember_denials=0) as client:
-        for query in ["", "aligned=true", "fresh_headers=true"]:
+        for query in ["", "aligned=true"]:
             counter = CountingClient(client)
             request = flask_request(f"quorate://?{query}", client=counter)
             assert all(map(request, itertools.islice(KEYS, 100)))

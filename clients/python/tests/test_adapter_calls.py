@@ -120,17 +120,14 @@ def test_overlapping_requests_show_their_own_hits_and_direct_reads_are_fresh(rec
 
 
 @both_modes
-@pytest.mark.parametrize(("query", "remaining", "peeks"), [("", 9, 0), ("?fresh_headers=true", 6, 2)])
-def test_only_fresh_headers_show_other_processes_hits_during_the_view(
-    recorder: Recorder, aligned: bool, query: str, remaining: int, peeks: int
-) -> None:
+def test_headers_leave_out_other_processes_hits_during_the_view(recorder: Recorder, aligned: bool) -> None:
     app = flask.Flask(__name__)
-    options: dict[str, Any] = {**settings(recorder, aligned), "storage_uri": f"quorate://{query}"}
+    options = settings(recorder, aligned)
     limiter: Any = flask_limiter.Limiter(lambda: "k", app=app, default_limits=["10/minute"], **options)
     other = strategies.FixedWindowRateLimiter(storage_from_string("quorate://", **options["storage_options"]))
     app.get("/")(lambda: str(other.hit(TEN, *limiter.current_limit.request_args, cost=3)))
-    assert outcome(app.test_client().get("/")) == (200, remaining)
-    assert recorder.calls == ["check"] * 2 + ["peek"] * peeks
+    assert outcome(app.test_client().get("/")) == (200, 9)
+    assert recorder.calls == ["check"] * 2
 
 
 @both_modes

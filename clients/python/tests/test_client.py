@@ -199,11 +199,6 @@ def test_adapter_policy_is_the_shipped_one() -> None:
     assert ADAPTER_POLICY.strip() in (Path(__file__).parents[3] / "deploy" / "adapter-policy.toml").read_text()
 
 
-def test_file_for_cluster_version_4_has_only_the_first_adapter_policy() -> None:
-    text = (Path(__file__).parents[3] / "deploy" / "adapter-policy-v4.toml").read_text()
-    assert text[text.index("[[policy]]") :].strip() == ADAPTER_POLICY.split("\n\n")[0].strip()
-
-
 def test_fake_lists_usage_and_its_outage_covers_billing(fake: FakeCluster, client: Client) -> None:
     assert client.check("monthly", "acme", 7) and client.check("monthly", "big", 4500)
     assert [row.key for row in client.list_usage("monthly", over_percent=80)] == ["big"]

@@ -349,8 +349,7 @@ def add_credits(
 def void_credits(self: BaseClient, policy: str, key: Key, *, id: Key, units: int | None = None) -> Call[Credited]:
     """Ends a lot, so that what it has left is lost. If it has not been added yet, the void applies when it is.
 
-    With `units`, it takes back only that many, in all: the largest number received counts. That needs cluster
-    version 7.
+    With `units`, it takes back only that many, in all: the largest number received counts.
     """
     return self._connection.void_credits(policy, key, id, units)
 

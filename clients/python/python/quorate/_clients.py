@@ -72,7 +72,7 @@ class Client(BaseClient):
     def list_credits(self, policy: str, *, below: int | None = None, lots: bool = False) -> Iterator[KeyCredits]:
         """Yields the balances of the keys that have a lot or a debt, or only those `below` a number.
 
-        With `lots`, each key has its lots too. That needs cluster version 7.
+        With `lots`, each key has its lots too.
         """
         return Listing(partial(self._connection.billing().list_credits, policy, below, lots))
 
@@ -140,7 +140,7 @@ class AsyncClient(BaseClient):
     def list_credits(self, policy: str, *, below: int | None = None, lots: bool = False) -> AsyncIterator[KeyCredits]:
         """Yields the balances of the keys that have a lot or a debt, or only those `below` a number.
 
-        With `lots`, each key has its lots too. That needs cluster version 7.
+        With `lots`, each key has its lots too.
         """
         return AsyncListing(partial(self._connection.billing().list_credits, policy, below, lots))
 

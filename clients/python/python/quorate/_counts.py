@@ -51,7 +51,7 @@ def is_locked_out(answer: Adjusted | Decision, limit: int) -> bool:
             return False
         if answer.reason == "block":
             return True
-    # Reads give no reason, and neither do clusters below version 6.
+    # Reads give no reason.
     return answer.used < answer.limit or answer.limit == 0 < limit
 
 

@@ -48,7 +48,7 @@ class FullError(Error):
 
 
 class UnsupportedError(Error):
-    """The cluster's version is too old for the call."""
+    """The cluster or this runtime does not support the call."""
 
 
 class StaleRevisionError(Error):
@@ -70,8 +70,7 @@ class RateLimited(Exception):
         policies = " and ".join(one.policy for one in decision.limits if not one.allowed and not one.shadow)
         wait = decision.retry_after
         advice = "waiting does not help" if wait is None else f"try again in {wait:.3f} s"
-        # A copy that an older release has pickled has no reason.
-        if wait is None and getattr(decision, "reason", None) == "credits":
+        if wait is None and decision.reason == "credits":
             advice = "add credits"
         super().__init__(f"the limit {policies} denied the request; {advice}")
         self.decision = decision

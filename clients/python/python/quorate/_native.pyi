@@ -139,7 +139,7 @@ class Adjusted:
     def credits(self) -> int | None: ...
     @property
     def given_back(self) -> int | None:
-        """The units that a negative adjustment has given back. It is None below cluster version 7."""
+        """The units that a negative adjustment has given back."""
 
 @final
 class Assignment:
@@ -271,7 +271,7 @@ class CreditLot:
     def voided_at(self) -> datetime | None: ...
     @property
     def added_at(self) -> datetime | None:
-        """It is None if the lot was added below cluster version 7."""
+        """It is None if the cluster has not stored the time."""
     @property
     def spent(self) -> int: ...
     @property

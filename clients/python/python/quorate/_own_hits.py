@@ -81,8 +81,7 @@ class _Hit:
 class OwnHits:
     """The latest counts of requests. There is no lock that a fork could leave held, and a race only costs a read."""
 
-    def __init__(self, is_enabled: bool) -> None:
-        self._is_enabled = is_enabled
+    def __init__(self) -> None:
         # An entry holds its list, so that no other object can get the same `id`.
         self._hits: OrderedDict[int, tuple[object, _Hit]] = OrderedDict()
         # These entries last only while `_hits`, or a call in flight, refers to them.
@@ -97,7 +96,7 @@ class OwnHits:
         self._generations.pop(key, None)
 
     def store(self, caller: Caller, key: str, generation: Generation, count: Count) -> None:
-        if not (self._is_enabled and isinstance(caller.identifiers, list)):
+        if not isinstance(caller.identifiers, list):
             return
         hit = _Hit(generation, count)
         if caller.request is not None:

@@ -45,7 +45,6 @@ _OPTIONS: dict[str, Callable[[str], object]] = {
     "policy": str,
     "key_prefix": str,
     "aligned": _boolean,
-    "fresh_headers": _boolean,
     "timeout": float,
     "connect_timeout": float,
     "tls_ca": str,
@@ -84,8 +83,7 @@ def _hit_timeout(client: object) -> float | None:
     return _TIMEOUT_SECONDS if seconds < _TIMEOUT_SECONDS else None
 
 
-def _configure(uri: str | None, options: dict[str, Any]) -> tuple[Counters, bool]:
-    """Returns the counters, and the option `fresh_headers`."""
+def _configure(uri: str | None, options: dict[str, Any]) -> Counters:
     scheme, _, rest = (uri or "").partition("://")
     hosts, _, query = rest.partition("?")
     if "@" in hosts:
@@ -99,13 +97,12 @@ def _configure(uri: str | None, options: dict[str, Any]) -> tuple[Counters, bool
         options = {"timeout": _TIMEOUT_SECONDS, **read, **options}
         policy, prefix = options.pop("policy", DEFAULT_POLICY), options.pop("key_prefix", "")
         kind = AlignedCounters if _boolean(str(options.pop("aligned", False))) else Counters
-        fresh_headers = _boolean(str(options.pop("fresh_headers", False)))
         endpoints = _endpoints(hosts, "https://" if scheme.endswith("quorates") else "") or None
         # A cached denial would hide a `clear` by another process.
         client = options.pop("client", None) or Client(endpoints, remember_denials=0, **options)
     except ValueError as error:
         raise ConfigurationError(f"the Quorate storage cannot be configured: {error}") from error
-    return kind(client, policy, prefix, _hit_timeout(client)), fresh_headers
+    return kind(client, policy, prefix, _hit_timeout(client))
 
 
 def _no_reset() -> NoReturn:
@@ -121,17 +118,17 @@ class QuorateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
     `tls_key`, `token_file` and `allow_plaintext_token`. `options` may also have a `token`, or a whole `client`.
 
     With the option `aligned`, the usual fixed windows follow the clock, grants come from escrow, and denied hits are
-    not counted. With `fresh_headers`, a request's headers are read from the cluster instead of from its own hit.
+    not counted.
     """
 
     STORAGE_SCHEME = _SCHEMES
 
     def __init__(self, uri: str | None = None, wrap_exceptions: bool = False, **options: Any) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self._counters, fresh_headers = _configure(uri, options)
+        self._counters = _configure(uri, options)
         # Flask-Limiter's command line shows this backend.
         self.storage = self._counters.client
-        self._own_hits = OwnHits(is_enabled=not fresh_headers)
+        self._own_hits = OwnHits()
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -209,7 +206,7 @@ class AsyncQuorateStorage(
 
     def __init__(self, uri: str | None = None, wrap_exceptions: bool = False, **options: Any) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
-        self._counters, _ = _configure(uri, options)
+        self._counters = _configure(uri, options)
         # Flask-Limiter's command line shows this backend.
         self.storage = self._counters.client
 
