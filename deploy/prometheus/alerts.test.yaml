@@ -459,12 +459,12 @@ tests:
         eval_time: 10m
         exp_samples: []
 
-  - name: one cause fires once, although old and new nodes, both ports and the gateways see it
+  - name: one cause fires once, although several metrics, both ports and the gateways see it
     interval: 15s
     input_series:
-      - series: quorate_refusals_total{job="quorate/p/q", instance="old", reason="overloaded"}
+      - series: quorate_refusals_total{job="quorate/p/q", instance="c", reason="overloaded"}
         values: 0x3 9+9x36
-      - series: quorate_advice{job="quorate/p/q", instance="old", code="credentials_refused"}
+      - series: quorate_advice{job="quorate/p/q", instance="c", code="credentials_refused"}
         values: _x4 1x36
       - series: quorate_unserved_lasting{job="quorate/p/q", instance="a", port="node", reason="overloaded", fault="cluster"}
         values: 0x3 1x36

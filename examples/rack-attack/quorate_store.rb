@@ -176,7 +176,7 @@ class QuorateStore < QuorateCalls
       batch = call('batch', { calls: [{ check: hit }, { peek: }] })
       batch && batch['results'].map { |result| result['body'] }
     rescue Refused
-      # An old gateway has no batches. Any other refusal is raised again.
+      # A proxy may refuse batches. Any other refusal is raised again.
       check(hit, nil)
     end
   end

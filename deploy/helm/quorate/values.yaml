@@ -123,7 +123,7 @@ gateway:
     # A ConfigMap with such files, to use in place of `config`.
     configMap: ""
     # Answers rules of a second or minute from the leader's memory. A leader's crash then takes 2% of each limit
-    # until its window ends. It needs cluster version 4.
+    # until its window ends.
     escrow: false
     # Also serves these rules at /json on the HTTP port, where callers need no token.
     serveJson: false

@@ -221,7 +221,7 @@ groups:
 
       # The alerts about unserved calls come last, because each leaves out what another firing alert already reports.
       # `offset 1m` lets that alert fire first. `label_replace` turns the job of nodes, such as `quorate/NAME`, into that
-      # of their gateways, `quorate-gateway/NAME`. Nodes of 0.6.0 have only `quorate_refusals_total` and `quorate_advice`.
+      # of their gateways, `quorate-gateway/NAME`.
       - alert: QuorateRefuses
         expr: >
           max by (job, reason) (
