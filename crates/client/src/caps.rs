@@ -213,8 +213,9 @@ pub(crate) const LAPSED_DENIALS: u32 = 63;
 pub(crate) const REQUEST_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The maximum size of the calls in one batch of `Limits`. Nodes accept 64 KiB.
 pub(crate) const LIMITS_BATCH_BYTES: usize = 60 << 10;
-/// How long calls of `Limits` go one by one after a node has refused a batch.
-pub(crate) const LIMITS_BATCH_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// The lowest cluster version whose topology the client accepts. The nodes of a lower one would ignore members of its
+/// calls, such as the number of an attempt.
+pub(crate) const CLUSTER_VERSION_MIN: u32 = 7;
 /// Maximum overrides in one admin call. More are split into several calls.
 pub(crate) const OVERRIDES_PER_CALL: usize = 1_000;
 /// Maximum attempts to sync a subscription whose revision keeps going out of date.

@@ -169,12 +169,6 @@ impl Client {
         self.dispatcher.finish_check(&mut spec, FallbackOptions::default(), observe::start_timer(), Err(error))
     }
 
-    /// Returns whether the cluster is known to use attempt numbers. Not part of the stable API.
-    #[doc(hidden)]
-    pub fn has_holders(&self) -> bool {
-        self.dispatcher.has_holders()
-    }
-
     /// Makes one attempt to decide a check with a request ID in a frame, within the client's deadline and `timeout`.
     /// After `None` or an error, only [`Limits`](crate::limits::Limits) can decide it. Not part of the stable API.
     #[doc(hidden)]
@@ -187,7 +181,7 @@ impl Client {
         // One invalid command would fail its whole frame.
         spec.validate().ok().zip(request.retention().ok())?;
         self.dispatcher
-            .try_request(&mut spec, request, tokio::time::Instant::now() + timeout.min(self.dispatcher.deadline), None)
+            .try_request(&mut spec, request, tokio::time::Instant::now() + timeout.min(self.dispatcher.deadline))
             .await
     }
 
@@ -221,7 +215,7 @@ impl Client {
     /// Denies every cost above 0 for `key` under `policy`, for all clients and from now on for `duration`. Use it when an
     /// upstream answers 429. It never shortens a block; [`Admin::unblock`](crate::admin::Admin::unblock) lifts one.
     ///
-    /// It needs cluster version 5, and for more than an hour the operator role.
+    /// A block of more than an hour needs the operator role.
     ///
     /// # Examples
     ///

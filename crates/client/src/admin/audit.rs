@@ -61,9 +61,9 @@ impl Admin {
     /// Returns the most recent entries of the audit log, newest first. Needs the admin role.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the cluster version is below 3.
+    /// Same as [`status`](Self::status).
     pub async fn audit(&self, query: AuditQuery) -> Result<Vec<AuditEntry>, Error> {
-        // On the wire, 0 means no limit. The log is small, so keys are compared here, which works with any release.
+        // On the wire, 0 means no limit. The log is small, so keys are compared here.
         let request = v1::AuditListRequest {
             limit: query.limit.filter(|_| query.key.is_none()).map_or(0, |limit| limit.max(1)),
             max_age_us: query.max_age.map_or(0, |age| u64::try_from(age.as_micros()).unwrap_or(u64::MAX).max(1)),

@@ -68,7 +68,7 @@ impl Admin {
     /// Tells the cluster that a backup is verified and stored, which sets the metric `quorate_last_backup_timestamp_seconds`.
     ///
     /// # Errors
-    /// [`ErrorKind::Protocol`] if the nodes run a release before 0.4.0.
+    /// Same as [`status`](Self::status).
     pub async fn snapshot_confirm(&self) -> Result<(), Error> {
         self.call(Idempotency::Idempotent, v1::BackupConfirmRequest {}, rpc::backups::CONFIRM).await.map(drop)
     }

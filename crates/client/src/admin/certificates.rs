@@ -71,8 +71,7 @@ impl Admin {
     /// returns the first record. Needs the admin role.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] if this client uses the certificate, if a node does and `force` is unset, or if the
-    /// cluster version is below 4.
+    /// [`ErrorKind::Conflict`] if this client uses the certificate, or if a node does and `force` is unset.
     pub async fn cert_revoke(&self, revocation: CertificateRevocation) -> Result<RevokedCertificate, Error> {
         let CertificateRevocation { fingerprint, name, expires, force } = revocation;
         let (fingerprint, expires_us) = (fingerprint.as_bytes().to_vec().into(), expires.map_or(0, |at| at.0));
@@ -83,7 +82,7 @@ impl Admin {
     /// Returns the revoked certificates, oldest first. Needs the admin role.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] if the cluster version is below 4.
+    /// Same as [`status`](Self::status).
     pub async fn cert_list_revoked(&self) -> Result<Vec<RevokedCertificate>, Error> {
         let list = self.call(Idempotency::ReadOnly, v1::RevokedCertificatesRequest {}, rpc::certificates::LIST_REVOKED);
         list.await?.certificates.into_iter().map(RevokedCertificate::from_proto).collect()

@@ -73,55 +73,9 @@ impl Admin {
             ErrorKind::NoLeader => {
                 Error::new(ErrorKind::Unavailable, error.to_string()).charged(error.may_have_charged())
             }
-            ErrorKind::Conflict => without_destructive_advice(error),
             _ => error,
         })?;
         let v1::ClusterInitResponse { cluster_id, name, nodes, shards } = created;
         Ok(CreatedCluster { cluster_id: cluster_id.to_vec(), name, nodes, shards })
-    }
-}
-
-/// Replaces the advice of release 0.1.0 to empty the data directories, which it gives even for a cluster that has
-/// served.
-fn without_destructive_advice(error: Error) -> Error {
-    const ADVICE_STARTS: [&str; 3] = [
-        "; name the same nodes to finish making it",
-        ": to begin anew, stop the nodes",
-        "; empty the data directories",
-    ];
-    let text = error.to_string();
-    let Some((problem, _)) = ADVICE_STARTS.iter().find_map(|start| text.split_once(start)) else { return error };
-    let remedy = "to add a node, start it with `--join`. To finish an interrupted `cluster init`, repeat it unchanged";
-    Error::new(error.kind(), format!("{problem}; {remedy}")).charged(error.may_have_charged())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn advice_of_the_first_release_to_delete_data_is_replaced() {
-        let shown = |text: String| without_destructive_advice(Error::new(ErrorKind::Conflict, text)).to_string();
-        for (problem, advice) in [
-            (
-                "a:1 belongs to cluster 7 already, which was made of a:1, b:1",
-                "; name the same nodes to finish making it, or others to make another. Where two clusters were made of \
-                 them at once and neither can be finished, nothing is in them yet: stop the nodes, empty their data \
-                 directories, and begin anew",
-            ),
-            (
-                "these nodes are a cluster already, which has 12 shards, not 2; that cannot be changed",
-                ": to begin anew, stop the nodes and empty their data directories",
-            ),
-            (
-                "a:1 belongs to cluster 7, and another of the nodes to cluster 8",
-                "; empty the data directories of those that are to begin anew",
-            ),
-        ] {
-            let text = shown(format!("{problem}{advice}"));
-            assert!(text.starts_with(&format!("{problem}; to add a node, start it with `--join`")), "{text}");
-            assert!(!text.contains("empty"), "{text}");
-        }
-        assert_eq!(shown("another conflict".into()), "another conflict");
     }
 }

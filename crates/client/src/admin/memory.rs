@@ -9,7 +9,6 @@ use quorate_proto::{rpc, v1};
 
 use super::Admin;
 use super::call::Idempotency;
-use super::keys::on_old_nodes;
 use crate::error::Error;
 
 /// The memory that a cluster's policies hold. Returned by [`Admin::memory_use`].
@@ -127,7 +126,7 @@ impl MemoryBudget {
 pub enum MemoryOwner {
     /// A policy, by its name.
     Policy(String),
-    /// A principal: `token:NAME`, `cert:NAME` or `anonymous`. Empty for records stored below cluster version 4.
+    /// A principal: `token:NAME`, `cert:NAME` or `anonymous`. Empty for records that were stored without one.
     Principal(String),
 }
 
@@ -155,11 +154,10 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the nodes run a release before 0.3.0, or are in no
-    /// cluster.
+    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the nodes are in no cluster.
     pub async fn memory_use(&self) -> Result<MemoryUse, Error> {
         let answer = self.call(Idempotency::ReadOnly, v1::MemoryRequest {}, rpc::monitoring::MEMORY).await;
-        let v1::MemoryReport { policies, shards, uncounted_shards } = answer.map_err(on_old_nodes)?;
+        let v1::MemoryReport { policies, shards, uncounted_shards } = answer?;
         let policy = |v1::PolicyMemory { policy, keys, bytes }| (PolicyId(policy), PolicyMemory { keys, bytes });
         Ok(MemoryUse {
             policies: policies.into_iter().map(policy).collect(),

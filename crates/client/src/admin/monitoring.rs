@@ -10,7 +10,6 @@ use quorate_proto::{rpc, v1};
 
 use super::Admin;
 use super::call::Idempotency;
-use super::keys::on_old_nodes;
 use crate::error::Error;
 
 /// The counters of a cluster's nodes. Returned by [`Admin::activity`].
@@ -95,9 +94,9 @@ pub struct NodeDiagnostics {
     pub settings: Vec<NodeSetting>,
     /// The metrics, in the Prometheus text format.
     pub metrics: String,
-    /// The node's release and the way it was compiled, for people. Empty if its release does not report that.
+    /// The node's release and the way it was compiled, for people.
     pub build: String,
-    /// The node's operating system, CPUs and memory, for people. Empty if its release does not report them.
+    /// The node's operating system, CPUs and memory, for people.
     pub platform: String,
     /// The latest warnings and errors in the node's log, oldest first, without the parts that could hold a key.
     pub warnings: Vec<String>,
@@ -119,16 +118,16 @@ impl Admin {
     /// Returns every node's counts of decisions and their latencies, by policy.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the nodes run release 0.1.0 or are in no cluster.
+    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the nodes are in no cluster.
     pub async fn activity(&self) -> Result<Activity, Error> {
         let answer = self.call(Idempotency::ReadOnly, v1::ActivityRequest {}, rpc::monitoring::ACTIVITY).await;
-        answer.map(Activity::from_proto).map_err(on_old_nodes)
+        answer.map(Activity::from_proto)
     }
 
     /// Returns every node's settings and metrics. A node that is in no cluster returns only its own.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the nodes run release 0.1.0.
+    /// Same as [`status`](Self::status).
     pub async fn diagnostics(&self) -> Result<Vec<NodeReport<NodeDiagnostics>>, Error> {
         self.fetch_diagnostics(false).await
     }
@@ -144,7 +143,7 @@ impl Admin {
     async fn fetch_diagnostics(&self, local: bool) -> Result<Vec<NodeReport<NodeDiagnostics>>, Error> {
         let answer =
             self.call(Idempotency::ReadOnly, v1::DiagnosticsRequest { local }, rpc::monitoring::DIAGNOSTICS).await;
-        let nodes = answer.map_err(on_old_nodes)?.nodes;
+        let nodes = answer?.nodes;
         Ok(nodes.into_iter().map(|node| NodeReport::from_proto(node, NodeDiagnostics::from_proto)).collect())
     }
 }

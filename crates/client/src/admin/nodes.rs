@@ -121,7 +121,7 @@ impl Admin {
     ///
     /// # Errors
     /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the shard does not exist.
-    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 4, if another split is in progress or
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if another split is in progress or
     ///   has taken the ID, and while the shard is moving or has a replica that is down or behind.
     ///
     /// After any other error, the split may have started. It then finishes by itself.

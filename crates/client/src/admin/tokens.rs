@@ -43,7 +43,7 @@ pub struct NewToken {
     pub policies: Vec<String>,
     /// For a client, whether it may give units back with an adjustment.
     pub may_give_back: bool,
-    /// For a client, whether it may reset the keys of its policies. Needs cluster version 4.
+    /// For a client, whether it may reset the keys of its policies.
     pub may_reset: bool,
     /// The token's lifetime. If `None`, it never expires.
     pub ttl: Option<Duration>,
@@ -131,8 +131,7 @@ impl Admin {
     ///
     /// # Errors
     /// - [`ErrorKind::Invalid`] if the name, the role or a pattern is invalid.
-    /// - [`ErrorKind::Conflict`] if the name is taken, or the cluster version is below 3. The patterns of a viewer or
-    ///   operator, and [`NewToken::may_reset`], need version 4.
+    /// - [`ErrorKind::Conflict`] if the name is taken.
     /// - [`ErrorKind::Unknown`] or [`ErrorKind::Deadline`]: the token may exist, but nobody has its secret. Revoke it.
     pub async fn token_create(&self, new: NewToken) -> Result<CreatedToken, Error> {
         let NewToken { name, role, policies, may_give_back, may_reset, ttl, rotate } = new;
@@ -154,7 +153,7 @@ impl Admin {
     /// Returns all tokens, oldest first. Needs the admin role.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] if the cluster version is below 3.
+    /// Same as [`status`](Self::status).
     pub async fn token_list(&self) -> Result<Vec<TokenInfo>, Error> {
         let list = self.call(Idempotency::ReadOnly, v1::TokenListRequest {}, rpc::security::TOKEN_LIST);
         let v1::TokenListResponse { tokens, now_us } = list.await?;

@@ -137,7 +137,7 @@ impl<'a> Check<'a> {
     ///
     /// The client waits for such grants until 10 s after their deadline, and for up to 8,192 of them at a time. With a
     /// request ID, it tries for 30 s to give the call up. The cluster then refunds the grant unless a repeat has received it,
-    /// and decides a later repeat anew. Below cluster version 7, only the repeats in this process are safe from the refund.
+    /// and decides a later repeat anew. A check with an [idempotency key](RequestId::idempotency_key) stays charged.
     pub fn refund_if_late(mut self) -> Self {
         self.spec.late = Some(Arc::default());
         self

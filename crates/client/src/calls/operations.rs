@@ -47,8 +47,7 @@ impl<'a> Reset<'a> {
     }
 
     /// Runs the reset, and resolves to whether the key had any usage or a block. If it had none, the key is often
-    /// spelled differently from the one that is being denied. The result is `None` below cluster version 3, which does
-    /// not tell.
+    /// spelled differently from the one that is being denied. The result is `None` if the node does not tell.
     ///
     /// # Errors
     /// Same as awaiting the reset itself.
@@ -100,8 +99,7 @@ impl<'a> Reset<'a> {
 pub struct ResetOutcome {
     /// The result of [`Reset::had_state`].
     pub had_state: Option<bool>,
-    /// The recorded total that was cleared, and that no invoice will have. `None` if there was none, and below cluster
-    /// version 5.
+    /// The recorded total that was cleared, and that no invoice will have. `None` if there was none.
     pub cleared: Option<u64>,
 }
 

@@ -11,7 +11,6 @@ use tokio::time::Instant;
 
 use super::Dispatcher;
 use super::retry::{RetryState, retry_until_final};
-use super::route::require_version_5;
 use crate::error::{Error, unexpected_response};
 use crate::local::denial_cache::InvalidateOnDrop;
 use crate::queue::frame::KeyCommand;
@@ -44,10 +43,7 @@ impl Dispatcher {
                 let operation = match change {
                     KeyChange::Reset => KeyCommand::Reset(spec),
                     KeyChange::Adjust(units) => KeyCommand::Adjust { spec, units },
-                    KeyChange::Block(duration) => {
-                        require_version_5(&self.topology())?;
-                        KeyCommand::Block { spec, duration }
-                    }
+                    KeyChange::Block(duration) => KeyCommand::Block { spec, duration },
                 };
                 let (slot, outcome) = ReplySlot::single(deadline);
                 queue.operation(&operation, version, slot);
@@ -95,7 +91,7 @@ impl Dispatcher {
         if quorate_core::planted!(RollbackKeepsRefill) {
             return KeyCommand::Refund(part);
         }
-        if self.has_rollbacks() && part.items.iter().any(|item| self.is_token_bucket(item.policy)) {
+        if part.items.iter().any(|item| self.is_token_bucket(item.policy)) {
             KeyCommand::Rollback(part)
         } else {
             KeyCommand::Refund(part)

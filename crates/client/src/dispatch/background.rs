@@ -139,16 +139,11 @@ impl BackgroundRefunds {
 }
 
 /// A future that is handed to a function, instead of being canceled, if it is dropped before it resolves.
-pub(super) struct Detachable<T, F: FnOnce(BoxFuture<'static, T>)>(Option<(BoxFuture<'static, T>, F)>);
+struct Detachable<T, F: FnOnce(BoxFuture<'static, T>)>(Option<(BoxFuture<'static, T>, F)>);
 
 impl<T, F: FnOnce(BoxFuture<'static, T>)> Detachable<T, F> {
-    pub(super) fn new(future: BoxFuture<'static, T>, detach: F) -> Self {
+    fn new(future: BoxFuture<'static, T>, detach: F) -> Self {
         Detachable(Some((future, detach)))
-    }
-
-    /// Drops the future for good.
-    pub(super) fn cancel(mut self) {
-        self.0 = None;
     }
 }
 

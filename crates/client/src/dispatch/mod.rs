@@ -90,8 +90,6 @@ pub(crate) struct Dispatcher {
     pub(crate) in_flight_limit: Option<InFlightLimit>,
     pub(crate) background_refunds: BackgroundRefunds,
     releases: Releases,
-    /// The request IDs whose late grants are about to be refunded.
-    late_requests: Releases,
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) reserved: ReservedUnits,
     denial_log: PolicyLogSamplers,
@@ -140,7 +138,6 @@ impl Dispatcher {
             in_flight_limit,
             background_refunds: BackgroundRefunds::new(),
             releases: Releases::default(),
-            late_requests: Releases::default(),
             reserved: ReservedUnits::default(),
             denial_log: PolicyLogSamplers::default(),
             late_settlement_log: PolicyLogSamplers::default(),

@@ -26,7 +26,7 @@ impl Dispatcher {
         deadline: Instant,
     ) -> bool {
         let round_trip = Duration::from_micros(self.denial_micros.load(Ordering::Relaxed));
-        self.denied_keys.contains_any(names, now) && now + 2 * round_trip <= deadline && self.has_rollbacks()
+        self.denied_keys.contains_any(names, now) && now + 2 * round_trip <= deadline
     }
 
     /// Remembers the limits that deny in `decision`, unless a second round trip would have missed the `deadline`.
@@ -46,15 +46,14 @@ impl Dispatcher {
 
     /// Returns the peek that precedes the check `spec`.
     pub(super) fn precheck_of<'a>(&self, spec: &CheckSpec<'a>) -> CheckSpec<'a> {
-        CheckSpec { peek: true, is_precheck: self.has_rollbacks(), ..spec.clone() }
+        CheckSpec { peek: true, is_precheck: true, ..spec.clone() }
     }
 
     /// Returns whether a check must be sent although its peek got this `denial`, because a peek starts no block.
     pub(super) fn would_block(&self, denial: &Decision) -> bool {
         let may_block =
             |limit: &LimitDecision| !limit.shadow && limit.reason().is_some_and(DenialReason::may_start_block);
-        // An older cluster counts no peek among a key's denials, so it gets the checks of a blocked key too.
-        let mut denying = denial.limits.iter().filter(|it| !it.allowed && (may_block(it) || !self.has_rollbacks()));
+        let mut denying = denial.limits.iter().filter(|it| !it.allowed && may_block(it));
         denying.any(|limit| self.has_property(&limit.policy, Property::Blocking))
     }
 

@@ -47,7 +47,7 @@ impl Releases {
     }
 
     /// Returns a receiver whose channel closes when the latest release of `key` ends.
-    pub(super) fn latest(&self, key: &[u8]) -> Option<watch::Receiver<()>> {
+    fn latest(&self, key: &[u8]) -> Option<watch::Receiver<()>> {
         self.lock().get(key).cloned()
     }
 }

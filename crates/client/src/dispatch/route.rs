@@ -1,6 +1,6 @@
 //! Routes a check: resolves its policies and finds the shards that own its keys.
 
-use quorate_core::{AlgorithmDef, Mode, PolicyDef, PolicyId, ShardId, ShardVersion};
+use quorate_core::{AlgorithmDef, Mode, PolicyDef, PolicyId, ShardId};
 
 use super::Dispatcher;
 use crate::error::{Error, ErrorKind};
@@ -11,7 +11,6 @@ use crate::time::to_duration;
 use crate::types::check_spec::CheckSpec;
 use crate::types::decision::LimitDecision;
 use crate::types::policies::Property;
-use crate::types::topology::Topology;
 
 const KEYS_SPLIT: &str = "a topology change moved the keys to different shards; nothing was charged: retry the call";
 
@@ -52,12 +51,6 @@ impl Dispatcher {
 
     pub(super) fn is_token_bucket(&self, policy: PolicyId) -> bool {
         self.policy_is(policy, |it| matches!(it.algorithm, AlgorithmDef::TokenBucket { .. }))
-    }
-
-    /// Returns whether the cluster's version has rollbacks and prechecks.
-    pub(super) fn has_rollbacks(&self) -> bool {
-        let routes = self.engine.routes.load();
-        routes.as_ref().is_some_and(|routes| routes.topology.cluster_version >= ShardVersion::ROLLBACKS.get())
     }
 
     /// Returns whether `limit` is a token bucket that seems to have open reservations: it takes longer to recover than
@@ -149,18 +142,7 @@ pub(crate) fn queue_for<'r>(routes: &'r Routes, spec: &mut CheckSpec<'_>) -> Res
 }
 
 fn resolve(routes: &Routes, spec: &mut CheckSpec<'_>) -> Result<(), Failure> {
-    spec.resolve(&routes.policies).map_err(|name| Failure::StaleRoute(unknown_policy(routes, name)))?;
-    if spec.needs_version_5() { require_version_5(&routes.topology) } else { Ok(()) }
-}
-
-/// Fails below cluster version 5, where a node would refuse the command together with its whole frame.
-#[cold]
-pub(super) fn require_version_5(topology: &Topology) -> Result<(), Failure> {
-    if topology.cluster_version >= ShardVersion::FLOORS.get() {
-        return Ok(());
-    }
-    let text = "leave, fixed and blocks need cluster version 5; upgrade the nodes, and run `quorate cluster upgrade`";
-    Err(Failure::Final(Error::new(ErrorKind::Unsupported, text)))
+    spec.resolve(&routes.policies).map_err(|name| Failure::StaleRoute(unknown_policy(routes, name)))
 }
 
 fn unknown_policy(routes: &Routes, name: &str) -> Error {

@@ -25,6 +25,8 @@ use crate::transport::grpc::STILL_RESOLVING;
 use crate::transport::wire::{Incoming, Wire, WireError};
 
 const STREAM_CLOSED: &str = "the node closed the topology stream";
+const CLUSTER_TOO_OLD: &str =
+    "the cluster version is too low for this client; upgrade the nodes, and run `quorate cluster upgrade`";
 
 /// A topology update and the address of the node that sent it.
 pub(crate) struct TopologyReport {
@@ -198,6 +200,9 @@ impl TopologyWatch {
             let mut open = std::pin::pin!(async {
                 let mut rest = watch.await?;
                 let first = rest.next().await.unwrap_or_else(|| Err(WireError::new(STREAM_CLOSED)))?;
+                if first.cluster_version < caps::CLUSTER_VERSION_MIN {
+                    return Err(WireError::new(CLUSTER_TOO_OLD));
+                }
                 Ok(Opened { first, rest })
             });
             let silent = |waited: Duration| match wire.is_resolving(&address) {

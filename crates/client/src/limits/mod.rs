@@ -99,7 +99,7 @@ impl Limits {
 
     /// Sets the request ID of a check, permit, reservation or adjustment: 1 to 255 bytes that identify one call of this
     /// principal for the key of its first limit, or for that key's `{tag}`. A repeat gets the first answer and changes
-    /// nothing, but after a denial it may be decided anew. Other calls ignore it. It needs cluster version 5.
+    /// nothing, but after a denial it may be decided anew. Other calls ignore it.
     #[must_use]
     pub fn request_id(mut self, id: impl Into<String>) -> Self {
         (self.id.text, self.id.origin) = (id.into().into(), Origin::Caller);
@@ -155,7 +155,7 @@ impl Limits {
     }
 
     /// Returns whether the latest answer was a replay: the cluster had stored it, under the request ID, the key or the
-    /// handle, for an earlier call or an earlier attempt of this one. Nodes of release 0.2.0 never report a replay.
+    /// handle, for an earlier call or an earlier attempt of this one.
     ///
     /// Clones share the result. [`request_id`](Self::request_id), [`idempotency_key`](Self::idempotency_key) and
     /// [`without_generated_keys`](Self::without_generated_keys) return a value that has its own.
@@ -189,8 +189,7 @@ impl Limits {
         self.decide(Call::Check(v1::LimitsCheckRequest { require_permit: true, ..to_wire(&mut spec)? }), spec).await
     }
 
-    /// Charges an estimate that can be settled for `ttl`: one minute by default, and at most one hour. Nodes of releases up to
-    /// 0.5.0 ignore a [`max_delay`](CheckSpec::max_delay).
+    /// Charges an estimate that can be settled for `ttl`: one minute by default, and at most one hour.
     pub async fn reserve(&self, spec: impl Into<CheckSpec<'_>>, ttl: Option<Duration>) -> Result<Reserved, Error> {
         let mut spec = spec.into();
         if spec.peek {

@@ -180,7 +180,6 @@ fn to_topology(update: v1::TopologyUpdate) -> Result<Topology, TopologyError> {
         nodes: update.nodes.into_iter().map(node).collect(),
         shards,
         live_clients: update.live_clients,
-        cluster_version: update.cluster_version,
         policy_clients: Arc::new(policy_clients.take(quorate_core::caps::POLICIES).collect()),
     })
 }

@@ -584,10 +584,4 @@ impl FakeCluster {
     pub fn on_one_shard(&self, one: &str, other: &str) -> bool {
         self.nodes.shard_of(one) == self.nodes.shard_of(other)
     }
-
-    /// Makes the clients act as in a cluster of an older version. Not part of the stable API.
-    #[doc(hidden)]
-    pub fn announce_version(&self, version: u32) {
-        self.nodes.announce_version(version);
-    }
 }

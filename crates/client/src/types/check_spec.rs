@@ -88,7 +88,7 @@ impl Limit<'_> {
     }
 
     /// Sets a floor: the cost is granted only if `floor` more would be too, so that it is left to calls without one. A
-    /// denial's `retry_after` includes the floor. It needs cluster version 5, and a leaky bucket refuses it.
+    /// denial's `retry_after` includes the floor. A leaky bucket refuses it.
     ///
     /// ```
     /// use quorate_client::{Floor, limit};
@@ -102,7 +102,7 @@ impl Limit<'_> {
     }
 
     /// Makes a reservation charge this limit as a check does, for a cost that is known, such as one request. It holds
-    /// nothing and needs no amount in the settlement, but a refund undoes it. It needs cluster version 5.
+    /// nothing and needs no amount in the settlement, but a refund undoes it.
     #[inline]
     pub fn fixed(mut self) -> Self {
         self.options.is_fixed = true;
@@ -140,7 +140,7 @@ pub struct CheckSpec<'a> {
     pub(crate) always_waits: bool,
     /// Whether this is the reservation of a lease, which the leader refuses for a key with an override.
     pub(crate) is_lease: bool,
-    /// Whether this is a peek whose denial is the answer to a check. Needs cluster version 7.
+    /// Whether this is a peek whose denial is the answer to a check.
     pub(crate) is_precheck: bool,
     pub(crate) request: Option<Box<v1::RequestId>>,
     /// If set, grants that arrive after the deadline are refunded, unless the fallback has allowed the check.
@@ -254,12 +254,6 @@ impl<'a> CheckSpec<'a> {
     /// Sets the floor for every limit of the check.
     pub(crate) fn set_floor(&mut self, floor: Floor) {
         self.limits.iter_mut().for_each(|limit| limit.options.floor = floor);
-    }
-
-    /// Returns whether a limit has a floor or is fixed.
-    #[inline]
-    pub(crate) fn needs_version_5(&self) -> bool {
-        self.limits.iter().any(|limit| limit.options.needs_version_5())
     }
 
     /// Returns the options of each limit.

@@ -199,7 +199,7 @@ pub struct LimitDecision {
     /// The units left under this limit. See [`Decision::remaining`].
     pub remaining: u64,
     /// The units that count after this decision. Under a window or a log they can exceed the limit, as after an
-    /// adjustment. Otherwise, and below cluster version 4, they are `limit - remaining`.
+    /// adjustment. Otherwise they are `limit - remaining`.
     pub used: u64,
     /// The wait until this limit would allow the check. See [`Decision::retry_after`].
     pub retry_after: Option<Duration>,
@@ -344,7 +344,7 @@ impl LimitDecision {
         LimitAnswer { mark: self.mark, ..LimitAnswer::default() }.credits()
     }
 
-    /// Returns why this limit denies, or `None` if it allows. Below cluster version 6, that is the limit or the cost.
+    /// Returns why this limit denies, or `None` if it allows.
     pub fn reason(&self) -> Option<DenialReason> {
         match self.reason {
             _ if self.allowed => None,

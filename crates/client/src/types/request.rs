@@ -13,8 +13,7 @@ use crate::{Error, ErrorKind, caps};
 ///
 /// An ID has 1 to 255 bytes. It belongs to the caller's principal, and to the key of the call's first limit or that key's
 /// `{tag}`. A repeat gets the first answer, with [`replayed`](crate::Decision::replayed) set; after a denial it may be
-/// decided anew. A different call with the same ID fails with [`KeyReused`](crate::ErrorKind::KeyReused). Request IDs need
-/// cluster version 5.
+/// decided anew. A different call with the same ID fails with [`KeyReused`](crate::ErrorKind::KeyReused).
 ///
 /// # Examples
 ///
@@ -41,7 +40,7 @@ pub struct RequestId {
     /// Whether a replayed denial leads to the [`successor`], because the call waits for a grant.
     pub(crate) skips_denials: bool,
     pub(crate) caller: CallerKind,
-    /// Set once the call has a number, from cluster version 7 on.
+    /// Set once the call has a number.
     pub(crate) attempt: Option<v1::Attempt>,
 }
 
@@ -120,7 +119,7 @@ impl RequestId {
         }
     }
 
-    /// Creates an idempotency key, which belongs to the principal alone and works from cluster version 3 on. Prefer
+    /// Creates an idempotency key, which belongs to the principal alone. Prefer
     /// [`new`](Self::new): a key costs another commit, is always kept for 10 minutes, and its check cannot be refunded.
     pub fn idempotency_key(key: impl Into<String>) -> RequestId {
         RequestId { origin: Origin::IdempotencyKey, ..RequestId::new(key) }

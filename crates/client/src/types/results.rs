@@ -64,7 +64,7 @@ pub struct Adjusted {
     /// The key's balance. See [`LimitDecision::credits`](crate::LimitDecision::credits).
     pub credits: Option<i64>,
     /// The units that a negative adjustment has given back. That is less than asked if the key's usage was lower, as after
-    /// the end of its window. It is `None` for other adjustments, and below cluster version 7.
+    /// the end of its window. It is `None` for other adjustments.
     pub given_back: Option<u64>,
     /// The time until the key has fully recovered if nothing else is charged.
     pub reset_after: Duration,

@@ -39,8 +39,6 @@ pub struct Topology {
     pub live_clients: u64,
     /// The number of clients under each policy where it is not `live_clients`.
     pub(crate) policy_clients: Arc<BTreeMap<PolicyId, u64>>,
-    /// The cluster version, or 0 if the node does not report it.
-    pub(crate) cluster_version: u32,
 }
 
 /// A node in a [`Topology`].

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_client::admin::UsageQuery;
 use quorate_client::testing::FakeCluster;
 use quorate_client::{Amounts, Charge, Client, EndCause, ErrorKind, RequestId, limit};
-use quorate_core::{Amounts, Portion};
+use quorate_core::Portion;
 
 const POLICIES: &str = r#"
     [[policy]]

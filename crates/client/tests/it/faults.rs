@@ -501,3 +501,17 @@ async fn client_switches_to_a_smaller_restored_cluster_once_the_old_one_is_gone(
     assert!(check_one(&client, "a").await.unwrap());
     assert_eq!(other.used("plenty", "a"), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn cluster_of_a_low_version_is_refused_until_it_is_raised() {
+    let fake = Fake::new(1);
+    fake.set_cluster_version(6);
+    let connect = || fake.builder().connect_over(fake.wire(), 1);
+    let error = connect().await.unwrap_err();
+    assert!(error.kind().is_unavailable() && error.to_string().contains("cluster version is too low"), "{error}");
+    let raise = async {
+        sleep(Duration::from_millis(100)).await;
+        fake.set_cluster_version(7);
+    };
+    tokio::join!(connect(), raise).0.unwrap();
+}

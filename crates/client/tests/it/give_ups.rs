@@ -7,20 +7,11 @@ use futures::future::join_all;
 use http::{Request, Response};
 use quorate_client::identity::{Header, Parts};
 use quorate_client::layer::{Decided, RateLimitLayer};
-use quorate_client::testing::FakeCluster;
 use quorate_client::{Client, Fallback, RequestId, limit};
 use tokio::time::{Instant, sleep, timeout};
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
 use crate::corrections::{SECOND, apart, start, used};
-
-async fn start_at(version: u32) -> (FakeCluster, Client) {
-    let (cluster, client) = start().await;
-    cluster.announce_version(version);
-    sleep(SECOND).await;
-    assert_eq!(client.has_holders(), version >= 7);
-    (cluster, client)
-}
 
 /// One instance of a service whose customer is `k`.
 struct Instance {
@@ -84,14 +75,12 @@ async fn orders_that_another_instance_serves_after_a_stall_are_billed_once() {
 
 #[tokio::test(start_paused = true)]
 async fn handler_refunds_only_its_own_request() {
-    for version in [6, 7] {
-        let (cluster, client) = start_at(version).await;
-        let service = Instance::new(&client);
-        for (order, is_free, billed) in
-            [("a", false, 1), ("a", true, 1), ("b", true, 1), ("b", true, 1), ("b", false, 2), ("b", false, 2)]
-        {
-            assert_eq!((service.send(order, is_free).await, used(&cluster, "k")), (200, billed), "{version}, {order}");
-        }
+    let (cluster, client) = start().await;
+    let service = Instance::new(&client);
+    for (order, is_free, billed) in
+        [("a", false, 1), ("a", true, 1), ("b", true, 1), ("b", true, 1), ("b", false, 2), ("b", false, 2)]
+    {
+        assert_eq!((service.send(order, is_free).await, used(&cluster, "k")), (200, billed), "{order}");
     }
 }
 
@@ -129,17 +118,14 @@ async fn customer_who_obeys_retry_after_is_served() {
 
 #[tokio::test(start_paused = true)]
 async fn request_that_is_refused_before_it_is_sent_is_never_sent() {
-    for version in [6, 7] {
-        let (cluster, client) = start_at(version).await;
-        let (service, asked) =
-            (Instance::new(&client).with(|layer| layer.deadline(SECOND)), cluster.asked("quota", "k"));
-        cluster.set_unavailable(true);
-        sleep(SECOND).await;
-        assert_eq!(join_all((0..20).map(|order| service.send(order, false))).await, [503; 20]);
-        cluster.set_unavailable(false);
-        sleep(40 * SECOND).await;
-        assert_eq!(cluster.asked("quota", "k"), asked, "{version}");
-    }
+    let (cluster, client) = start().await;
+    let (service, asked) = (Instance::new(&client).with(|layer| layer.deadline(SECOND)), cluster.asked("quota", "k"));
+    cluster.set_unavailable(true);
+    sleep(SECOND).await;
+    assert_eq!(join_all((0..20).map(|order| service.send(order, false))).await, [503; 20]);
+    cluster.set_unavailable(false);
+    sleep(40 * SECOND).await;
+    assert_eq!(cluster.asked("quota", "k"), asked);
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
 use prost::Message as _;
 use quorate_client::limits::Limits;
 use quorate_client::{CheckSpec, Client, ErrorKind, RequestId, limit};
@@ -113,7 +112,7 @@ async fn peeks_and_calls_with_a_handle_are_retried_without_a_key() {
 }
 
 #[tokio::test]
-async fn silent_endpoint_is_skipped_and_old_nodes_are_named() {
+async fn silent_endpoint_is_skipped_and_missing_service_is_named() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (mut endpoints, _) = nodes(|_| Status::unimplemented("")).await;
     endpoints.push(silent.local_addr().unwrap().to_string());
@@ -144,22 +143,6 @@ async fn concurrent_calls_share_a_request_and_its_unknown_outcome() {
     let received = received.lock().unwrap();
     let sizes = received.iter().map(|body| v1::LimitsBatch::decode(body.slice(5..)).unwrap().calls.len());
     assert_eq!(sizes.collect::<Vec<_>>(), [2]);
-}
-
-#[tokio::test]
-async fn node_without_batches_gets_the_calls_one_by_one() {
-    let open: fn(usize) -> Status =
-        |number| if number == 0 { Status::unimplemented("") } else { Status::not_found("") };
-    let secured = |number| if number == 0 { Status::permission_denied("") } else { Status::not_found("") };
-    for script in [open, secured] {
-        let (endpoints, received) = nodes(script).await;
-        let limits = limits(&endpoints).without_generated_keys();
-        for requests in [3, 5] {
-            let (one, other) = tokio::join!(limits.check(limit("api", "alice")), limits.check(limit("api", "bob")));
-            let errors = [one, other].map(Result::unwrap_err).map(|error| (error.kind(), error.may_have_charged()));
-            assert_eq!((errors, received.lock().unwrap().len()), ([(ErrorKind::UnknownPolicy, false); 2], requests));
-        }
-    }
 }
 
 #[tokio::test]
@@ -197,20 +180,13 @@ async fn generated_request_id_keeps_its_denial_while_there_is_memory() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let limits = limits(&[listener.local_addr().unwrap().to_string()]);
     let (sender, received) = std::sync::mpsc::channel();
-    let router = axum::Router::new().fallback(move |uri: axum::http::Uri, body: Bytes| async move {
-        if uri.path().ends_with("/Refund") {
-            let response = axum::http::Response::builder().header(trailers::REQUEST_IDS, "true");
-            let status = axum::http::HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
-            let empty_message = Full::new(Bytes::from_static(&[0; 5])).with_trailers(async { Some(Ok(status)) });
-            return response.body(axum::body::Body::new(empty_message)).unwrap();
-        }
+    let router = axum::Router::new().fallback(move |body: Bytes| async move {
         sender.send(v1::CheckWithId::decode(body.slice(5..)).unwrap().request.unwrap().retry).unwrap();
-        lost_then_refused(2).into_http()
+        lost_then_refused(2).into_http::<axum::body::Body>()
     });
     let server = tonic::transport::Server::builder().add_routes(Routes::from(router));
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
 
-    limits.refund("shows that the cluster has request IDs").await.unwrap();
     for (limits, expected) in [
         (limits.clone(), vec![true, false]),
         (limits.clone().keep_denials(true), vec![true]),

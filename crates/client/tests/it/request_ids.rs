@@ -134,23 +134,3 @@ async fn calls_with_an_id_or_a_handle_wait_for_a_node_until_their_deadline() {
     assert!(settled.is_ok() && refunded.is_ok() && adjusted.is_ok() && repeated.is_ok());
     assert_eq!(used(&cluster, "k"), 13);
 }
-
-#[tokio::test(start_paused = true)]
-async fn below_version_7_a_late_refund_delays_the_repeats_of_its_own_key_only() {
-    let (cluster, client) = start().await;
-    cluster.announce_version(6);
-    sleep(SECOND).await;
-    cluster.set_slow(SECOND / 100);
-    let check = |key| client.check("quota", key).request_id("order-1").refund_if_late();
-    let other = apart(&cluster);
-    let timed = async |key| {
-        let start = Instant::now();
-        (check(key).await.unwrap().ended.is_some(), start.elapsed())
-    };
-    let (_, usual) = timed(other.as_str()).await;
-    let abandoned = || tokio::time::timeout(SECOND / 200, check("k"));
-    assert!(matches!(tokio::join!(abandoned(), abandoned()), (Err(_), Err(_))));
-    let (neighbor, repeat) = tokio::join!(timed(other.as_str()), timed("k"));
-    assert!(neighbor.1 <= 2 * usual && repeat.1 > neighbor.1, "{usual:?}, {neighbor:?}, {repeat:?}");
-    assert_eq!((neighbor.0, repeat.0, used(&cluster, "k")), (false, true, 0));
-}

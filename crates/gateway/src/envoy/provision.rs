@@ -13,7 +13,7 @@ use quorate_core::PolicyDef;
 use quorate_core::text::escape;
 use tokio::time::{Instant, sleep};
 
-use super::window::{Multiple, Window};
+use super::window::Window;
 use super::{Rls, caps};
 use crate::metrics;
 use crate::policy_use::PolicyUse;
@@ -145,21 +145,11 @@ fn update_for(wanted: &PolicyDef, present: Option<&PolicyDef>) -> Option<PolicyD
 async fn update(admin: &Admin) -> Result<(), Error> {
     let (policies, current) = (admin.policies(), admin.policies().list().await?);
     let updates = Window::policies().iter().filter_map(|wanted| update_for(wanted, current.named(&wanted.name)));
-    let mut updates: Vec<_> = updates.collect();
+    let updates: Vec<_> = updates.collect();
     if updates.is_empty() {
         return Ok(());
     }
-    let mut applied = policies.apply(&updates).expect_version(current.version()).await;
-    // Below cluster version 4, a node refuses callers' windows, and an escrow together with callers' limits, as invalid or as
-    // too early.
-    if applied.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Conflict)) {
-        updates.retain(|policy| policy.name != Multiple::POLICY);
-        updates.iter_mut().for_each(|policy| policy.escrow = None);
-        if !updates.is_empty() {
-            applied = policies.apply(&updates).expect_version(current.version()).await;
-        }
-    }
-    match applied {
+    match policies.apply(&updates).expect_version(current.version()).await {
         Ok(applied) => tracing::info!(version = %applied.version, "updated the policies envoy/*"),
         // Another gateway or an operator was faster. The next survey shows what is still missing.
         Err(error) if error.kind() == ErrorKind::Conflict && policies.list().await?.version() != current.version() => {}

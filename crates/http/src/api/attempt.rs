@@ -1,6 +1,6 @@
 //! Reads the number of a caller's attempt, and the stored answers from which the caller moves on.
 //!
-//! On a check or a reservation they are headers, because older gateways would refuse a member of the body.
+//! On a check or a reservation they are headers.
 
 use http::HeaderValue;
 use quorate_client::limits::ForwardedAttempt;
@@ -43,11 +43,11 @@ pub(super) fn from_headers(
     Ok(Some(attempt))
 }
 
-/// Repeats the attempt's number in the `response` to a decision, if the cluster has used it. The caller can then
-/// rely on give-ups.
+/// Repeats the attempt's number in the `response` to a decision, once the caller's client has reached the cluster.
+/// The caller can then rely on give-ups.
 pub(super) fn confirm(headers: &Headers, caller: Option<&Caller>, response: &mut Response) {
     if let (Some(attempt), Some(_), Some(caller)) = (headers.attempt, &headers.request_id, caller)
-        && caller.client.has_holders()
+        && !caller.client.topology().shards.is_empty()
         && let Ok(number) = HeaderValue::try_from(format!("{:016x}", attempt.number))
     {
         response.headers_mut().insert("quorate-attempt", number);

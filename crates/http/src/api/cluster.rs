@@ -4,7 +4,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate_client::admin::{Admin, ClusterPin};
 use quorate_client::limits::{Action, Limits};
-use quorate_client::{Client, ClientBuilder, ErrorKind, address};
+use quorate_client::{Client, ClientBuilder, address};
 
 use super::caps;
 use super::options::{Options, SetupError};
@@ -79,12 +79,8 @@ impl Cluster for Remote {
 
     fn verify<'a>(&'a self, token: Option<&'a str>) -> BoxFuture<'a, Result<Rights, Problem>> {
         async move {
-            let rights: Rights = match self.limits(token)?.deadline(caps::VERIFY_TIMEOUT).authenticate().await {
-                Ok(principal) => Box::new(move |action, policy| principal.may(action, policy)),
-                // Nodes of release 0.1.0 have neither this call nor authentication.
-                Err(error) if error.kind() == ErrorKind::Unsupported && token.is_none() => Box::new(|_, _| true),
-                Err(error) => return Err(error.into()),
-            };
+            let principal = self.limits(token)?.deadline(caps::VERIFY_TIMEOUT).authenticate().await?;
+            let rights: Rights = Box::new(move |action, policy| principal.may(action, policy));
             Ok(rights)
         }
         .boxed()

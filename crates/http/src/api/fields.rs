@@ -37,15 +37,14 @@ pub(super) const LEAVE: Field = optional(
     "leave",
     Schema::of(Type::OneOf(&[AMOUNT, FLOOR_TEXT])).named("Leave").about(
         "A floor: the cost is granted only if this much more would be too. It is in units, or a percentage of the \
-         key's limit or capacity. A leaky bucket refuses it. It needs cluster version 5.",
+         key's limit or capacity. A leaky bucket refuses it.",
     ),
 );
 pub(super) const FIXED: Field = optional(
     "fixed",
-    OFF_BY_DEFAULT.named("Fixed").about(
-        "Whether the limit is charged as by a check. The settlement leaves it alone, and a refund undoes it. It needs \
-         cluster version 5.",
-    ),
+    OFF_BY_DEFAULT
+        .named("Fixed")
+        .about("Whether the limit is charged as by a check. The settlement leaves it alone, and a refund undoes it."),
 );
 
 /// Lists the members of one limit, followed by `$more`.

@@ -24,7 +24,7 @@ pub(super) struct Headers {
     pub(super) token: Option<Arc<str>>,
     pub(super) idempotency_key: Option<String>,
     pub(super) request_id: Option<RequestId>,
-    /// The header `Quorate-Refund-If-Late`. It is no member of the body, which older gateways would refuse.
+    /// The header `Quorate-Refund-If-Late`.
     pub(super) refunds_if_late: bool,
     /// The headers `Quorate-Attempt` and `Quorate-Supersede`.
     pub(super) attempt: Option<ForwardedAttempt>,
@@ -101,7 +101,7 @@ impl Headers {
     }
 }
 
-/// Reads the header `Quorate-Attempt-Only`. It is no member of the body, which older gateways would refuse.
+/// Reads the header `Quorate-Attempt-Only`.
 pub(super) fn is_attempt_only(request: &Parts) -> bool {
     request.headers.get(ATTEMPT_ONLY).is_some_and(|value| value == "true")
 }

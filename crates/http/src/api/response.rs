@@ -126,7 +126,6 @@ pub(super) struct SettledView {
 
 #[derive(Serialize)]
 pub(super) struct ResetView {
-    /// Absent below cluster version 3.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) had_state: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -109,7 +109,7 @@ const GIVE_UP: Route = Route {
         id: "giveUp",
         summary: "Give up an attempt of a check or a reservation",
         description: "The grant of the request ID is refunded if no other attempt has received it, and this attempt is \
-                      not charged if it arrives later. It is safe to repeat, and needs cluster version 7.",
+                      not charged if it arrives later. It is safe to repeat.",
         example: r#"{"attempt": "5f1d3c9a7b2e4d60", "check": {"policy": "per-user", "key": "alice", "request_id": "order-17"}}"#,
         idempotency_key: IdempotencyKey::Unused,
         success: Success::new("Corrected", "The attempt is given up."),
@@ -184,7 +184,7 @@ const BLOCK: Route = Route {
         id: "block",
         summary: "Block a key for a time",
         description: "Every cost above 0 is denied until the block ends. It never shortens a block, so it is safe to \
-                      repeat, and Idempotency-Key is ignored. It needs cluster version 5.",
+                      repeat, and Idempotency-Key is ignored.",
         example: r#"{"policy": "per-user", "key": "mallory", "duration_ms": 20000}"#,
         idempotency_key: IdempotencyKey::Unused,
         success: Success::new("Blocked", "The key is blocked."),

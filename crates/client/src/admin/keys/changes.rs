@@ -4,7 +4,6 @@ use quorate_core::{PlanChange, Subscription};
 use quorate_proto::{convert, rpc, v1};
 
 use super::plans::incomplete;
-use super::{is_unimplemented, on_old_nodes};
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::admin::policies::malformed;
@@ -72,8 +71,7 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the plan does not exist.
-    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) for an option below cluster version 5.
+    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the plan does not exist.
     pub async fn plan_change(&self, change: PlanChange) -> Result<PlanChangeResult, Error> {
         self.plan_change_all(&[change]).await?.pop().ok_or_else(incomplete)
     }
@@ -89,7 +87,7 @@ impl Admin {
     /// Returns what each of `changes` would do by itself, and changes nothing.
     ///
     /// # Errors
-    /// Same as [`plan_change`](Self::plan_change) with an option.
+    /// Same as [`plan_change`](Self::plan_change).
     pub async fn plan_preview(&self, changes: &[PlanChange]) -> Result<Vec<PlanChangeResult>, Error> {
         self.send_changes(changes, true).await
     }
@@ -100,32 +98,14 @@ impl Admin {
             let changes = chunk.iter().map(convert::plan_change_to_wire).collect();
             let request = v1::PlanChangeRequest { changes, top_up: true, dry_run };
             let idempotency = if dry_run { Idempotency::ReadOnly } else { Idempotency::Idempotent };
-            let results = match self.call(idempotency, request, rpc::plans::CHANGE).await {
-                Ok(answer) if answer.results.len() != chunk.len() => Err(incomplete()),
-                Ok(answer) => answer.results.into_iter().map(PlanChangeResult::from_wire).collect(),
-                Err(error) if is_unimplemented(&error) && !dry_run && !chunk.iter().any(PlanChange::has_options) => {
-                    self.change_on_old_nodes(chunk).await
+            let results = self.call(idempotency, request, rpc::plans::CHANGE).await.and_then(|answer| {
+                if answer.results.len() != chunk.len() {
+                    return Err(incomplete());
                 }
-                Err(error) => Err(on_old_nodes(error)),
-            };
+                answer.results.into_iter().map(PlanChangeResult::from_wire).collect::<Result<Vec<_>, _>>()
+            });
             all.extend(results.map_err(|error| if all.is_empty() || dry_run { error } else { error.charged(true) })?);
         }
         Ok(all)
-    }
-
-    async fn change_on_old_nodes(&self, changes: &[PlanChange]) -> Result<Vec<PlanChangeResult>, Error> {
-        let assignments: Vec<_> = changes.iter().filter_map(PlanChange::assignment).cloned().collect();
-        let mut replaced = self.plan_assign_all(&assignments).await?.into_iter();
-        let mut results = Vec::with_capacity(changes.len());
-        for change in changes {
-            let previous = match change.assignment() {
-                Some(_) => replaced.next().flatten(),
-                None => self.plan_unassign(change.key()).await?,
-            };
-            let [previous, current] =
-                [previous, change.assignment().cloned()].map(|it| Subscription::new(change.key(), it));
-            results.push(PlanChangeResult { previous, current, ignored: false, warnings: Vec::new(), tag_keys: None });
-        }
-        Ok(results)
     }
 }

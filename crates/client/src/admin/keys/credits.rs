@@ -3,7 +3,7 @@
 use quorate_core::{CreditChange, Credited, KeyCredits};
 use quorate_proto::{rpc, v1};
 
-use super::{Page, on_old_nodes};
+use super::Page;
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::error::{Error, ErrorKind};
@@ -43,7 +43,6 @@ impl Admin {
     /// - [`ErrorKind::NotFound`] if the policy does not exist.
     /// - [`ErrorKind::Invalid`] if it has no `credits`, if the ID was added with other units, or
     ///   if the key has too many lots.
-    /// - [`ErrorKind::Conflict`] below cluster version 6, or 7 for a partial void.
     pub async fn credits_change(&self, policy: &str, change: CreditChange) -> Result<Credited, Error> {
         // The request has no form for an add that is also a partial void.
         if let Some(problem) = change.problem().filter(|_| change.void_units.is_some()) {
@@ -51,24 +50,24 @@ impl Admin {
         }
         let request = v1::CreditsChangeRequest::new(policy, change);
         let answer = self.call(Idempotency::Idempotent, request, rpc::plans::CREDITS_CHANGE).await;
-        answer.map(Credited::from).map_err(on_old_nodes)
+        answer.map(Credited::from)
     }
 
     /// Returns the cluster's restores, and the last erasure of `key`. It exists for `quorate credits recover`.
     #[doc(hidden)]
     pub async fn credits_recovery(&self, key: Option<v1::NamedKey>) -> Result<v1::CreditsRecoveryResponse, Error> {
         let request = v1::CreditsRecoveryRequest { key };
-        self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_RECOVERY).await.map_err(on_old_nodes)
+        self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_RECOVERY).await
     }
 
     /// Returns one key's balance and lots.
     ///
     /// # Errors
-    /// Fails like [`credits_change`](Self::credits_change) if the policy or the cluster has no credits.
+    /// Fails like [`credits_change`](Self::credits_change) if the policy has no credits.
     pub async fn credits_get(&self, policy: &str, key: &str) -> Result<KeyCredits, Error> {
         let request = v1::NamedKey { policy: policy.to_owned(), key: key.to_owned() };
         let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_GET).await;
-        answer.map(KeyCredits::from).map_err(on_old_nodes)
+        answer.map(KeyCredits::from)
     }
 
     /// Returns one page of the balances of the keys that have a debt or a lot, without the lots. With `below`, it lists only
@@ -88,16 +87,14 @@ impl Admin {
     /// Like [`credits_list`](Self::credits_list), but can also list each key's lots.
     ///
     /// # Errors
-    /// A listing of lots also fails with [`ErrorKind::Conflict`] below cluster version 7.
+    /// Same as [`credits_get`](Self::credits_get).
     pub async fn credits_query(&self, query: &CreditsQuery, page: Option<&str>) -> Result<Page<KeyCredits>, Error> {
         let CreditsQuery { policy, below, with_lots } = query.clone();
         let page_token = page.unwrap_or_default().to_owned();
         let request = v1::CreditsListRequest { policy, below, page_size: 0, page_token, with_lots };
-        let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_LIST).await.map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_LIST).await?;
         if with_lots && !answer.has_lots {
-            let text =
-                "a listing of lots needs cluster version 7; upgrade all nodes, then run `quorate cluster upgrade`";
-            return Err(Error::new(ErrorKind::Conflict, text));
+            return Err(Error::new(ErrorKind::Protocol, "the node has not listed the lots; check its version"));
         }
         Ok(Page::new(answer.balances.into_iter().map(KeyCredits::from).collect(), answer.next_page_token))
     }
@@ -105,6 +102,6 @@ impl Admin {
     /// Returns one page of `quorate credits export`.
     #[doc(hidden)]
     pub async fn credits_export(&self, request: v1::CreditsExportRequest) -> Result<v1::CreditsExportResponse, Error> {
-        self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_EXPORT).await.map_err(on_old_nodes)
+        self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_EXPORT).await
     }
 }

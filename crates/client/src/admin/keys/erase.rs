@@ -3,7 +3,6 @@
 use quorate_core::{Erased, ErasedPolicy};
 use quorate_proto::{rpc, v1};
 
-use super::on_old_nodes;
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::error::Error;
@@ -46,8 +45,7 @@ impl Admin {
     /// Clients may serve a [cached denial](crate::ClientBuilder::remember_denials) for another second.
     ///
     /// # Errors
-    /// - [`ErrorKind::NeedsForce`](crate::ErrorKind::NeedsForce) if the key has recorded totals or a balance.
-    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 6.
+    /// [`ErrorKind::NeedsForce`](crate::ErrorKind::NeedsForce) if the key has recorded totals or a balance.
     ///
     /// After an outage, a part of the data may be gone, so repeat the call.
     pub async fn erase(&self, key: &str) -> Result<Erasure, Error> {
@@ -57,7 +55,7 @@ impl Admin {
     /// Like [`erase`](Self::erase), and also discards recorded totals and a balance.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 6.
+    /// Same as [`status`](Self::status).
     pub async fn erase_forced(&self, key: &str) -> Result<Erasure, Error> {
         self.send_erase(v1::EraseRequest { key: key.to_owned(), force: true, dry_run: false }).await
     }
@@ -72,6 +70,6 @@ impl Admin {
 
     async fn send_erase(&self, request: v1::EraseRequest) -> Result<Erasure, Error> {
         let idempotency = if request.dry_run { Idempotency::ReadOnly } else { Idempotency::Idempotent };
-        self.call(idempotency, request, rpc::keys::ERASE).await.map(Erasure::from_wire).map_err(on_old_nodes)
+        self.call(idempotency, request, rpc::keys::ERASE).await.map(Erasure::from_wire)
     }
 }

@@ -7,7 +7,7 @@ use quorate_core::{AlgorithmDef, Assignment, DenialReason, Override, PolicyDef, 
 use quorate_proto::convert;
 use quorate_proto::{rpc, v1};
 
-use super::{on_old_nodes, overrides, plans};
+use super::{overrides, plans};
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::admin::policies::malformed;
@@ -44,7 +44,7 @@ pub struct KeyReport {
     pub key_override: Option<Override>,
     /// The key's assignment, if its plan names the policy.
     pub assignment: Option<Assignment>,
-    /// For a window or a log: the units that count, even past the limit. Nodes of releases before 0.3.0 do not report it.
+    /// For a window or a log: the units that count, even past the limit.
     pub used: Option<u64>,
     /// Under a policy with `credits`: the key's balance, which is negative under a debt.
     pub credits: Option<i64>,
@@ -62,14 +62,13 @@ pub struct KeyReport {
     pub reset_after: Duration,
     /// If a check of cost 1 would be denied, the wait after which it would be allowed, unless it never would.
     pub retry_after: Option<Duration>,
-    /// If a check of cost 1 would be denied, the reason. Nodes of releases before 0.5.0 do not report it.
+    /// If a check of cost 1 would be denied, the reason.
     pub reason: Option<DenialReason>,
     /// The key's latest denials, newest first. Nodes keep them in memory, for a limited number of keys.
     pub recent_denials: Vec<RecentDenial>,
     /// The number of denials that the nodes remember, including those that `recent_denials` omits.
     pub denials: u64,
-    /// The effect of forfeits on the policy's keys in this shard, while it lasts. Nodes of releases before 0.3.0 do not
-    /// report it.
+    /// The effect of forfeits on the policy's keys in this shard, while it lasts.
     pub forfeit: Option<ForfeitReport>,
 }
 
@@ -86,7 +85,7 @@ pub struct ForfeitReport {
     /// Under a policy with `caller_limit`, the part of each check's limit that counts as used, in parts per million. A
     /// reset does not return it.
     pub fraction_ppm: u32,
-    /// The part that counts for this key, which can have a window of its own. Nodes before release 0.4.0 do not report it.
+    /// The part that counts for this key, which can have a window of its own.
     pub key_fraction_ppm: Option<u32>,
 }
 
@@ -124,7 +123,7 @@ impl Admin {
     /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if `policy` does not exist.
     pub async fn explain(&self, key: &str, policy: Option<&str>) -> Result<Explanation, Error> {
         let request = v1::ExplainRequest { key: key.to_owned(), policy: policy.unwrap_or_default().to_owned() };
-        let answer = self.call(Idempotency::ReadOnly, request, rpc::keys::EXPLAIN).await.map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::ReadOnly, request, rpc::keys::EXPLAIN).await?;
         Ok(Explanation {
             policies: answer.policies.into_iter().map(KeyReport::from_wire).collect::<Result<_, _>>()?,
             shard: ShardId(answer.shard),

@@ -31,19 +31,3 @@ pub use self::time::TimeAdvance;
 pub use self::top::{TopKey, TopKeys, TopQuery};
 pub use self::unblock::Unblocked;
 pub use self::usage::{KeyUsage, UsageQuery};
-use crate::error::{Error, ErrorKind};
-
-/// Explains the error of a call that no node implements, and passes any other error on.
-pub(super) fn on_old_nodes(error: Error) -> Error {
-    if !is_unimplemented(&error) {
-        return error;
-    }
-    let text = "the nodes run an older release, which does not know this call; upgrade every node, then run \
-                `quorate cluster upgrade`";
-    Error::new(ErrorKind::Conflict, text).caused_by(error)
-}
-
-fn is_unimplemented(error: &Error) -> bool {
-    let status = std::error::Error::source(error).and_then(|source| source.downcast_ref::<tonic::Status>());
-    status.is_some_and(|status| status.code() == tonic::Code::Unimplemented)
-}

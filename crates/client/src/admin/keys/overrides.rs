@@ -7,7 +7,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_core::{Anchor, Override, Rate};
 use quorate_proto::{convert, rpc, v1};
 
-use super::on_old_nodes;
 use super::plans::Page;
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
@@ -61,7 +60,7 @@ impl NewOverride {
         self
     }
 
-    /// Sets the start of one window of a calendar policy. It needs cluster version 4.
+    /// Sets the start of one window of a calendar policy.
     pub fn anchor(mut self, anchor: Anchor) -> Self {
         self.value.anchor = Some(anchor);
         self
@@ -150,7 +149,6 @@ impl Admin {
     /// # Errors
     /// - [`ErrorKind::NotFound`] if the policy does not exist.
     /// - [`ErrorKind::Invalid`] if the numbers do not suit the policy's algorithm.
-    /// - [`ErrorKind::Conflict`] below cluster version 3.
     pub async fn override_set(&self, new: NewOverride) -> Result<OverrideChange, Error> {
         self.set_overrides(&[new], false).await?.pop().ok_or_else(incomplete)
     }
@@ -180,8 +178,7 @@ impl Admin {
             let request = v1::OverrideSetRequest { overrides, top_up: true, dry_run };
             let answer = self.call(idempotency, request, rpc::keys::OVERRIDE_SET).await;
             let is_partly_set = !dry_run && !changes.is_empty();
-            let answer =
-                answer.map_err(|error| if is_partly_set { error.charged(true) } else { on_old_nodes(error) })?;
+            let answer = answer.map_err(|error| if is_partly_set { error.charged(true) } else { error })?;
             if answer.changes.len() != chunk.len() {
                 return Err(incomplete());
             }
@@ -206,7 +203,7 @@ impl Admin {
         let keys = vec![v1::NamedKey { policy: policy.to_owned(), key: key.to_owned() }];
         let answer =
             self.call(Idempotency::Idempotent, v1::OverrideRemoveRequest { keys }, rpc::keys::OVERRIDE_REMOVE).await;
-        answer.map_err(on_old_nodes)?.removed.pop().ok_or_else(incomplete)
+        answer?.removed.pop().ok_or_else(incomplete)
     }
 
     /// Returns the overrides in force, of all policies or of one, sorted by policy and key.
@@ -237,7 +234,7 @@ impl Admin {
             .map_err(|_| Error::new(ErrorKind::Invalid, "the page token is damaged; start the listing again"))?;
         let policy = policy.unwrap_or_default().to_owned();
         let request = v1::OverrideListRequest { policy, page_token: token.into(), page_size: 0 };
-        let page = self.call(Idempotency::ReadOnly, request, rpc::keys::OVERRIDE_LIST).await.map_err(on_old_nodes)?;
+        let page = self.call(Idempotency::ReadOnly, request, rpc::keys::OVERRIDE_LIST).await?;
         let mut items = Vec::new();
         for wire in page.overrides {
             items.push(KeyOverride { value: from_wire(&wire)?, policy: wire.policy });

@@ -6,7 +6,6 @@ use quorate_core::Subscription;
 use quorate_core::{Assignment, Override};
 use quorate_proto::{convert, rpc, v1};
 
-use super::on_old_nodes;
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::admin::policies::malformed;
@@ -58,8 +57,7 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// - [`ErrorKind::NotFound`] if the plan does not exist.
-    /// - [`ErrorKind::Conflict`] below cluster version 4.
+    /// [`ErrorKind::NotFound`] if the plan does not exist.
     pub async fn plan_assign(&self, assignment: Assignment) -> Result<Option<Assignment>, Error> {
         Ok(self.plan_assign_all(&[assignment]).await?.pop().flatten())
     }
@@ -74,8 +72,7 @@ impl Admin {
             let assignments = chunk.iter().map(convert::assignment_to_wire).collect();
             let request = v1::PlanAssignRequest { assignments, top_up: true };
             let answer = self.call(Idempotency::Idempotent, request, rpc::plans::ASSIGN).await;
-            let answer =
-                answer.map_err(|error| if all.is_empty() { on_old_nodes(error) } else { error.charged(true) })?;
+            let answer = answer.map_err(|error| if all.is_empty() { error } else { error.charged(true) })?;
             all.extend(previous(&answer, chunk.len())?);
         }
         Ok(all)
@@ -84,17 +81,17 @@ impl Admin {
     /// Ends a key's assignment, and returns it. The key keeps its usage.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] below cluster version 4.
+    /// Same as [`status`](Self::status).
     pub async fn plan_unassign(&self, key: &str) -> Result<Option<Assignment>, Error> {
         let request = v1::PlanUnassignRequest { keys: vec![key.to_owned()] };
-        let answer = self.call(Idempotency::Idempotent, request, rpc::plans::UNASSIGN).await.map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::Idempotent, request, rpc::plans::UNASSIGN).await?;
         Ok(previous(&answer, 1)?.pop().flatten())
     }
 
     /// Returns the plans, in the order of their names.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] below cluster version 4.
+    /// Same as [`status`](Self::status).
     pub async fn plan_list(&self) -> Result<Vec<Plan>, Error> {
         let answer = self.call(Idempotency::ReadOnly, v1::PlanListRequest {}, rpc::plans::LIST).await;
         let limit = |(policy, numbers)| Ok((policy, convert::numbers_from_wire(numbers).map_err(|it| malformed(&it))?));
@@ -106,7 +103,7 @@ impl Admin {
                 scheduled_keys,
             })
         };
-        answer.map_err(on_old_nodes)?.plans.into_iter().map(plan).collect()
+        answer?.plans.into_iter().map(plan).collect()
     }
 
     /// Returns one page of the assignments, of one plan or of all. `page` is the previous page's [`next`](Page::next).
@@ -142,7 +139,7 @@ impl Admin {
     ) -> Result<v1::PlanMembersResponse, Error> {
         let [plan, page_token] = [plan, page].map(|text| text.unwrap_or_default().to_owned());
         let request = v1::PlanMembersRequest { plan, page_token, page_size: 0, with_scheduled };
-        self.call(Idempotency::ReadOnly, request, rpc::plans::MEMBERS).await.map_err(on_old_nodes)
+        self.call(Idempotency::ReadOnly, request, rpc::plans::MEMBERS).await
     }
 }
 

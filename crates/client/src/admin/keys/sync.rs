@@ -8,7 +8,6 @@ use rand::TryRng as _;
 use rand::rngs::SysRng;
 
 use super::changes::PlanChangeResult;
-use super::on_old_nodes;
 use super::plans::incomplete;
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
@@ -42,12 +41,12 @@ impl Admin {
     /// Returns a key's revision, for [`PlanSync::with_revision`]. Get it before reading the subscription.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] below cluster version 6.
+    /// Same as [`status`](Self::status).
     pub async fn plan_revision(&self, key: &str) -> Result<Revision, Error> {
         let request = v1::PlanRevisionRequest { key: key.to_owned() };
         // The reading is logged, so it is retried like a write, but it never changes the subscription.
         let answer = self.call(Idempotency::Idempotent, request, rpc::plans::REVISION).await;
-        let answer = answer.map_err(|error| on_old_nodes(error).charged(false))?;
+        let answer = answer.map_err(|error| error.charged(false))?;
         answer.revision.parse::<Revision>().map_err(|problem| incomplete().caused_by(problem))
     }
 
@@ -57,7 +56,6 @@ impl Admin {
     /// # Errors
     /// - [`ErrorKind::StaleRevision`] if the revision is out of date.
     /// - [`ErrorKind::NotFound`] if a plan does not exist.
-    /// - [`ErrorKind::Conflict`] below cluster version 6.
     pub async fn plan_sync(&self, key: &str, sync: PlanSync) -> Result<PlanChangeResult, Error> {
         self.send_sync(v1::PlanSyncRequest::new(key, sync)).await
     }
@@ -72,7 +70,7 @@ impl Admin {
 
     async fn send_sync(&self, request: v1::PlanSyncRequest) -> Result<PlanChangeResult, Error> {
         let idempotency = if request.dry_run { Idempotency::ReadOnly } else { Idempotency::Idempotent };
-        PlanChangeResult::from_wire(self.call(idempotency, request, rpc::plans::SYNC).await.map_err(on_old_nodes)?)
+        PlanChangeResult::from_wire(self.call(idempotency, request, rpc::plans::SYNC).await?)
     }
 }
 

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use quorate_proto::{rpc, v1};
 
-use super::on_old_nodes;
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::error::Error;
@@ -39,7 +38,7 @@ impl Admin {
 
     async fn call_advance_time(&self, kind: Idempotency, dry_run: bool) -> Result<TimeAdvance, Error> {
         let request = v1::AdvanceTimeRequest { dry_run };
-        let response = self.call(kind, request, rpc::keys::ADVANCE_TIME).await.map_err(on_old_nodes)?;
+        let response = self.call(kind, request, rpc::keys::ADVANCE_TIME).await?;
         Ok(TimeAdvance { shards: response.shards, longest: Duration::from_micros(response.longest_us) })
     }
 }

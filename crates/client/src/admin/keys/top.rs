@@ -5,7 +5,6 @@ use std::time::Duration;
 use quorate_core::Micros;
 use quorate_proto::{rpc, v1};
 
-use super::on_old_nodes;
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::error::Error;
@@ -89,7 +88,7 @@ impl Admin {
             window_us: query.window.map_or(0, |window| to_micros(window).0),
             count: query.count.unwrap_or(0),
         };
-        let top = self.call(Idempotency::ReadOnly, request, rpc::keys::TOP).await.map_err(on_old_nodes)?;
+        let top = self.call(Idempotency::ReadOnly, request, rpc::keys::TOP).await?;
         Ok(TopKeys::from_proto(top))
     }
 }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use quorate_proto::{rpc, v1};
 
-use super::on_old_nodes;
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::calls::block::block_length;
@@ -25,18 +24,17 @@ impl Admin {
     pub async fn block(&self, policy: &str, key: &str, duration: Duration) -> Result<Duration, Error> {
         let duration_us = block_length(duration)?.0.unsigned_abs();
         let request = v1::BlockRequest { policy: policy.to_owned(), key: key.to_owned(), duration_us };
-        let answer = self.call(Idempotency::Idempotent, request, rpc::requests::BLOCK).await.map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::Idempotent, request, rpc::requests::BLOCK).await?;
         Ok(Duration::from_micros(answer.blocked_for_us))
     }
 
     /// Lifts a key's block. Unlike a [reset](crate::Client::reset), it keeps the key's usage. It needs the right to reset.
     ///
     /// # Errors
-    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the policy does not exist.
-    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 6.
+    /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the policy does not exist.
     pub async fn unblock(&self, policy: &str, key: &str) -> Result<Unblocked, Error> {
         let request = v1::NamedKey { policy: policy.to_owned(), key: key.to_owned() };
-        let answer = self.call(Idempotency::Idempotent, request, rpc::keys::UNBLOCK).await.map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::Idempotent, request, rpc::keys::UNBLOCK).await?;
         Ok(Unblocked { was_blocked: answer.was_blocked })
     }
 }

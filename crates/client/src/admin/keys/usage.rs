@@ -4,7 +4,7 @@ use quorate_core::{Portion, Stamp};
 use quorate_proto::v1::portion::Amount;
 use quorate_proto::{rpc, v1};
 
-use super::{Page, on_old_nodes};
+use super::Page;
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::error::Error;
@@ -63,7 +63,7 @@ pub struct KeyUsage {
     /// The part of `used` that has come from credits, or is owed. It is `None` if it is 0 and the policy has no `credits`.
     pub from_credits: Option<u64>,
     /// The part of `from_credits` that no lot has paid yet. It falls when one does, even in a final total. It is `None` if
-    /// `from_credits` is, and from nodes up to release 0.5.0.
+    /// `from_credits` is.
     pub owed: Option<u64>,
     /// The key's limit, or `None` if it is unlimited. For an ended window, that at its end.
     pub limit: Option<u64>,
@@ -115,10 +115,9 @@ impl Admin {
     /// # Errors
     /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the policy does not exist.
     /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if it does not record usage.
-    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 4.
     pub async fn usage_list(&self, query: &UsageQuery, page: Option<&str>) -> Result<Page<KeyUsage>, Error> {
         let request = query.to_wire(page);
-        let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::USAGE_LIST).await.map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::USAGE_LIST).await?;
         let items = answer.usage.into_iter().map(KeyUsage::from_wire).collect();
         Ok(Page { closing: answer.closing, ..Page::new(items, answer.next_page_token) })
     }
@@ -129,7 +128,7 @@ impl Admin {
     /// Same as [`usage_list`](Self::usage_list).
     pub async fn usage_get(&self, policy: &str, key: &str) -> Result<Vec<KeyUsage>, Error> {
         let request = v1::NamedKey { policy: policy.to_owned(), key: key.to_owned() };
-        let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::USAGE_GET).await.map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::USAGE_GET).await?;
         Ok(answer.usage.into_iter().map(KeyUsage::from_wire).collect())
     }
 }

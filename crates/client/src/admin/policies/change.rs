@@ -5,16 +5,13 @@ use std::borrow::Borrow;
 use futures::future::BoxFuture;
 use quorate_core::{PolicyDef, PolicyVersion};
 use quorate_proto::v1::policy_commit_request::Change as Commit;
-use quorate_proto::{capabilities, convert, rpc, v1};
+use quorate_proto::{convert, rpc, v1};
 
 use super::Policies;
-use crate::admin::call::{Answer, Idempotency};
-use crate::error::{Error, ErrorKind};
-use crate::transport::grpc;
-use crate::transport::rpc::encode;
-
-/// Part of the message with which a node of release 0.1.0 rejects a policy that has options.
-const RELEASED_NODE_REFUSAL: &str = "algorithm: it is missing";
+use crate::admin::call::Idempotency;
+use crate::error::Error;
+#[cfg(doc)]
+use crate::error::ErrorKind;
 
 /// A request to add or replace policies. Await it. [`Policies::apply`] creates it.
 #[derive(Debug)]
@@ -51,7 +48,7 @@ pub struct Applied {
     pub changes: Vec<(String, Change)>,
     /// Warnings for the operator.
     pub warnings: Vec<String>,
-    /// The previous definitions of the changed policies. Older nodes leave this empty.
+    /// The previous definitions of the changed policies.
     pub previous: Vec<PolicyDef>,
 }
 
@@ -93,7 +90,7 @@ impl<'a> Policies<'a> {
     /// # Errors
     /// - [`ErrorKind::Invalid`] if a policy is invalid. Nothing was applied.
     /// - [`ErrorKind::Conflict`] if the current version is not the expected one, if the change would replace a policy
-    ///   that is newer than this client, or if an option or a message needs a higher cluster version.
+    ///   that is newer than this client, or if an option needs a higher cluster version.
     /// - [`ErrorKind::Unfinished`] if the set is stored but a shard without a leader does not enforce it yet.
     /// - [`ErrorKind::Deadline`]: the change may have been applied. Applying it again is safe.
     pub fn apply(self, policies: impl IntoIterator<Item: Borrow<PolicyDef>>) -> ApplyPolicies<'a> {
@@ -106,8 +103,7 @@ impl<'a> Policies<'a> {
     ///
     /// # Errors
     /// - [`ErrorKind::NotFound`] if one of the policies does not exist.
-    /// - [`ErrorKind::Conflict`] if the current version is not the expected one, or if a message needs a higher cluster
-    ///   version.
+    /// - [`ErrorKind::Conflict`] if the current version is not the expected one.
     pub fn remove(self, names: impl IntoIterator<Item: AsRef<str>>) -> RemovePolicies<'a> {
         let names = names.into_iter().map(|name| name.as_ref().to_owned()).collect();
         RemovePolicies {
@@ -158,19 +154,7 @@ impl ApplyPolicies<'_> {
         if let Some(message) = message {
             return policies.commit(idempotency, Commit::Apply(request), message).await.map(applied);
         }
-        let used = capabilities::FEATURES
-            .iter()
-            .find(|feature| request.policies.iter().any(|policy| feature.is_used_by(policy)));
-        let call = grpc::request(encode(rpc::admin::POLICY_APPLY, &request));
-        let answer = policies.admin.run_rounds(idempotency, call).await.and_then(Answer::decode);
-        answer.map(applied).map_err(|error| match used {
-            Some(feature)
-                if error.kind() == ErrorKind::Invalid && error.to_string().contains(RELEASED_NODE_REFUSAL) =>
-            {
-                super::history::needs_upgrade(feature.name)
-            }
-            _ => error,
-        })
+        policies.admin.call(idempotency, request, rpc::admin::POLICY_APPLY).await.map(applied)
     }
 }
 
@@ -241,6 +225,7 @@ fn applied(answer: v1::PolicyApplyResponse) -> Applied {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ErrorKind;
     use crate::admin::Admin;
 
     /// Also proves that the future is `Send`, which a reference captured by an async closure can undo.

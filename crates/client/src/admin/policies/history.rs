@@ -6,7 +6,7 @@ use quorate_proto::{rpc, v1};
 
 use super::{Policies, policy_from_wire};
 use crate::admin::call::Idempotency;
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 
 /// One change of the policies, returned by [`Policies::history`].
 ///
@@ -28,8 +28,8 @@ pub struct PolicyRevision {
     pub from: Option<String>,
     /// The author's reason. It may contain control characters.
     pub message: Option<String>,
-    /// The definitions before and after. `None` if the change was made below cluster version 3, is no longer kept, or
-    /// is too large for the response.
+    /// The definitions before and after. `None` if the cluster does not keep them, or they are too large for the
+    /// response.
     pub edits: Option<Vec<PolicyEdit>>,
 }
 
@@ -70,28 +70,12 @@ impl Policies<'_> {
     /// Same as [`Admin::status`](crate::admin::Admin::status).
     pub async fn history(self) -> Result<Vec<PolicyRevision>, Error> {
         let history = self.admin.call(Idempotency::ReadOnly, v1::PolicyHistoryRequest {}, rpc::policy_history::LIST);
-        match history.await {
-            Ok(history) => history.revisions.into_iter().map(revision).collect(),
-            // Release 0.1.0 keeps only the names.
-            Err(error) if error.kind() == ErrorKind::Protocol => {
-                let bare = |record| PolicyRevision { record, author: None, from: None, message: None, edits: None };
-                Ok(self.records().await?.into_iter().map(bare).collect())
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Returns the summaries of the most recent changes, newest first.
-    pub(crate) async fn records(self) -> Result<Vec<PolicyRecord>, Error> {
-        let request = v1::PolicyLogRequest {};
-        let log = self.admin.call(Idempotency::ReadOnly, request, rpc::admin::POLICY_LOG);
-        Ok(log.await?.records.into_iter().rev().map(record).collect())
+        history.await?.revisions.into_iter().map(revision).collect()
     }
 
     pub(super) async fn fetch_version(self, version: PolicyVersion) -> Result<v1::PolicySet, Error> {
         let request = v1::PolicyVersionRequest { version: version.0 };
-        let set = self.admin.call(Idempotency::ReadOnly, request, rpc::policy_history::GET);
-        set.await.map_err(name_the_upgrade)
+        self.admin.call(Idempotency::ReadOnly, request, rpc::policy_history::GET).await
     }
 
     /// Makes a change that has a message.
@@ -102,25 +86,8 @@ impl Policies<'_> {
         message: String,
     ) -> Result<v1::PolicyApplyResponse, Error> {
         let request = v1::PolicyCommitRequest { change: Some(change), message };
-        let done = self.admin.call(idempotency, request, rpc::policy_history::COMMIT);
-        done.await.map_err(name_the_upgrade)
+        self.admin.call(idempotency, request, rpc::policy_history::COMMIT).await
     }
-}
-
-/// Explains the error from a node that lacks the `PolicyHistory` service.
-fn name_the_upgrade(error: Error) -> Error {
-    if error.kind() != ErrorKind::Protocol || error.may_have_charged() {
-        return error;
-    }
-    needs_upgrade("keeping messages and earlier versions of policies")
-}
-
-pub(super) fn needs_upgrade(feature: &str) -> Error {
-    let text = format!(
-        "{feature} needs cluster version 3, but the node runs an older release; upgrade every node, then run `quorate \
-         cluster upgrade`"
-    );
-    Error::new(ErrorKind::Conflict, text)
 }
 
 fn record(wire: v1::PolicyRecord) -> PolicyRecord {

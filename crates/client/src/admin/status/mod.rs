@@ -18,9 +18,6 @@ use crate::error::Error;
 use crate::transport::grpc;
 use crate::transport::rpc::encode;
 
-/// The newest cluster version that release 0.1.0 supports.
-pub(super) const FIRST_RELEASE_VERSION: u32 = 2;
-
 /// The cluster's status.
 ///
 /// ```no_run
@@ -98,21 +95,18 @@ pub struct NodeStatus {
     pub advice: Vec<String>,
     /// Whether the node is shutting down and transferring its leaderships.
     pub stops: bool,
-    /// The cause behind `problem`. `None` if the node is reachable, or if a node of release 0.1.0 answered the request.
+    /// The cause behind `problem`. `None` if the node is reachable.
     pub unreachable_cause: Option<UnreachableCause>,
-    /// The entries of `warnings` with their codes. Shorter than `warnings` if a node of release 0.1.0 sent or relayed
-    /// them.
+    /// The entries of `warnings` with their codes.
     pub warning_details: Vec<NodeProblem>,
     /// The entries of `advice` with their codes, like `warning_details`.
     pub advice_details: Vec<NodeProblem>,
-    /// The number of clients on this node that announce no capabilities, as those of release 0.1.0 do. `None` if the
-    /// node is unreachable, or if a node of release 0.1.0 sent or relayed its status.
+    /// The number of clients on this node that announce no capabilities. `None` if the node is unreachable.
     pub old_clients: Option<u64>,
-    /// The state of TLS and authentication. `None` if the node has no certificate or is unreachable, or if a node of
-    /// release 0.1.0 relayed its status.
+    /// The state of TLS and authentication. `None` if the node has no certificate or is unreachable.
     pub security: Option<SecurityStatus>,
     /// The policies and principals that are at or near their share of a memory budget in the node's replicas: for each
-    /// budget, up to 8 of the most urgent. Empty if a node of a release before 0.3.0 sent or relayed the status.
+    /// budget, up to 8 of the most urgent.
     pub memory_pressure: Vec<MemoryPressure>,
     /// The number of entries that `memory_pressure` omits.
     pub memory_pressure_unlisted: u32,
@@ -233,7 +227,7 @@ pub struct ReplicaStatus {
     pub sliding_logs_percent: u32,
     /// The used share of the fuller budget of records, in percent: request IDs and idempotency keys, or handles.
     pub idempotency_percent: u32,
-    /// The memory budgets. Empty below cluster version 5.
+    /// The memory budgets.
     pub budgets: Vec<BudgetStatus>,
     /// The total number of keys of enforced policies that were evicted because the shard was full. Each may have been
     /// granted its full limit again.
@@ -322,14 +316,10 @@ impl ClusterStatus {
     }
 }
 
-/// Returns the highest cluster version that any node has applied.
-///
-/// A node of release 0.1.0 neither reports nor relays it. But a cluster with such a node raises its version by itself to
-/// the newest that all nodes support.
+/// Returns the highest cluster version that any node has applied, or 0 if the responding node is in no cluster.
 fn cluster_version(status: &v1::ClusterStatusResponse) -> u32 {
-    let nodes = || status.nodes.iter().filter(|node| node.reachable && !status.cluster_id.is_empty());
-    let reported = nodes().map(|node| node.cluster_version).max().filter(|version| *version > 0);
-    reported.or_else(|| nodes().map(|node| node.commands_version).min()).unwrap_or(0)
+    let nodes = status.nodes.iter().filter(|node| node.reachable && !status.cluster_id.is_empty());
+    nodes.map(|node| node.cluster_version).max().unwrap_or(0)
 }
 
 impl MembershipState {
@@ -416,5 +406,19 @@ impl ReplicaStatus {
             budgets: BudgetStatus::from_proto(&status.budgets, version),
             evicted: status.evicted,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cluster_version_is_the_highest_that_a_node_reports() {
+        let node = |cluster_version| v1::NodeStatus { reachable: true, cluster_version, ..Default::default() };
+        let nodes = vec![node(7), node(8)];
+        let status = v1::ClusterStatusResponse { cluster_id: vec![1; 16].into(), nodes, ..Default::default() };
+        assert_eq!(ClusterStatus::from_proto(status).cluster_version, 8);
+        assert_eq!(ClusterStatus::from_proto(v1::ClusterStatusResponse::default()).cluster_version, 0);
     }
 }

@@ -29,7 +29,7 @@ pub struct SecurityStatus {
     pub certificate_start: Stamp,
     /// The time at which the node's certificate expires.
     pub certificate_expiry: Stamp,
-    /// The fingerprint of the node's certificate, unless a node of an earlier release reported this status.
+    /// The fingerprint of the node's certificate.
     pub certificate_fingerprint: Option<KeyFingerprint>,
     /// The time at which the certificate of the node's CA expires.
     pub ca_expiry: Stamp,

@@ -61,11 +61,9 @@ impl<'a> Acquire<'a> {
     /// Returns whether a real attempt would do harm if it failed.
     fn peeks_first(&self, has_waited: bool) -> bool {
         let may_start_block = self.dispatcher.involves(&self.spec, Property::Blocking);
-        // Older nodes ignore the `max_delay` of a reservation.
-        let may_take_late_slot = self.reserve.is_some() && self.is_paced();
         // The shards that allow it would be charged until their refund, and a request ID's denial may be stored.
         let is_costly_poll = has_waited && (self.request.is_some() || self.dispatcher.is_multi_shard(&self.spec));
-        !self.may_be_repeat && (may_start_block || may_take_late_slot || is_costly_poll)
+        !self.may_be_repeat && (may_start_block || is_costly_poll)
     }
 
     /// Returns whether one of the limits is a leaky bucket.

@@ -251,7 +251,7 @@ impl<'a> Acquire<'a> {
     }
 
     /// Sleeps until the slot that `grant` has in a leaky bucket is due. If that takes longer than `left`, as it can with
-    /// a request ID or on older nodes, refunds the grant and returns a denial.
+    /// a request ID, refunds the grant and returns a denial.
     async fn wait_for_slot(&self, mut grant: Decision, left: Duration, request: Option<&Request>) -> Decision {
         let Some(delay) = grant.delay.take() else { return grant };
         let is_own = !(grant.replayed && self.has_callers_id());

@@ -37,8 +37,9 @@ impl Call {
     }
 
     pub(crate) fn into_method(self, request: Option<v1::RequestId>, idempotency_key: String) -> Method {
-        // The nodes that would ignore these members lack the service `Requests`.
-        let needs_requests = request.is_some() || self.limits().iter().any(|limit| limit.options().needs_version_5());
+        // A node that would ignore these members lacks the service `Requests`, so it refuses the call.
+        let mut options = self.limits().iter().map(v1::CallerLimit::options);
+        let needs_requests = request.is_some() || options.any(|options| options.is_fixed || !options.floor.is_none());
         match self {
             Call::Check(call) => match (v1::LimitsCheckRequest { idempotency_key, ..call }) {
                 call if needs_requests => Method::CheckWithId(v1::CheckWithId { request, call: Some(call) }),

@@ -6,6 +6,7 @@
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use tokio::time::Instant;
 
 use super::life_cycle::{Cleanup, Ending, Event};
@@ -37,7 +38,6 @@ impl Dispatcher {
         // The longer default outlasts an election, so it outwaits an open breaker too.
         let obeys_breaker = has_fallback || timeout.is_some();
         request.unary.default_wait = (options.reserve.is_some() && !obeys_breaker).then_some(default_timeout);
-        let mut late_grant = None;
         let result = async {
             self.admit_request(&mut spec, deadline, obeys_breaker).await?;
             let _guard = self.enter(deadline).await?;
@@ -45,10 +45,8 @@ impl Dispatcher {
                 (check, None) => Call::Check(check),
                 (check, Some(ttl)) => Call::reservation(check, Some(to_duration(ttl))),
             };
-            match self.number_attempt(&mut request.id, spec.late.is_some()) {
-                Some(cleanup) => Ok(request.run(&mut spec, deadline, cleanup).await?.decision),
-                None => Box::pin(self.run_detachable(request, spec.max_delay, deadline, &mut late_grant)).await,
-            }
+            let cleanup = self.number_attempt(&mut request.id, spec.late.is_some());
+            Ok(request.run(&mut spec, deadline, cleanup).await?.decision)
         };
         let result = result.await.map_err(|error| request.life.earlier().cover(error));
         if obeys_breaker && result.as_ref().is_err_and(|error| error.kind().is_unavailable()) {
@@ -64,8 +62,10 @@ impl Dispatcher {
             Ok(_) => Ending::Denied,
             Err(error) => Ending::Failed { may_have_charged: error.may_have_charged() },
         };
-        if let (Some(late_grant), Ending::Served) = (late_grant, ending) {
-            late_grant.cancel();
+        if quorate_core::planted!(RefusedCallSentLater) && spec.late.is_some() && result.is_err() {
+            let id = RequestId { attempt: None, ..request.id.clone() }.retry(true);
+            let copy = Request::new(self.unary(Some(caps::GIVE_UP_TIMEOUT)), id);
+            self.background_refunds.spawn(copy.check(request.call.clone(), CheckSpec::default()).map(drop).boxed());
         }
         request.conclude(Event::Finish(ending));
         result
@@ -95,16 +95,15 @@ impl Dispatcher {
     }
 
     /// Gives the call a number if it may give up or move on; any other pins its charge, which takes no memory. The caller has
-    /// asked to refund a late grant if `is_wanted`. Returns `None` if only the [late answer](super::late_answer) can do that.
-    fn number_attempt(&self, id: &mut RequestId, is_wanted: bool) -> Option<Cleanup> {
+    /// asked to refund a late grant if `is_wanted`.
+    fn number_attempt(&self, id: &mut RequestId, is_wanted: bool) -> Cleanup {
         let refunds_if_late = is_wanted || id.origin == Origin::Generated;
-        if !self.has_holders() || id.origin == Origin::IdempotencyKey {
-            id.attempt = None;
-            return (!refunds_if_late).then_some(Cleanup::Never);
+        if id.origin == Origin::IdempotencyKey {
+            return Cleanup::Never;
         }
         // Only a number's creator gives it up.
         if id.caller == CallerKind::Gateway && id.attempt.is_some() {
-            return Some(Cleanup::Never);
+            return Cleanup::Never;
         }
         if quorate_core::planted!(AttemptsShareNumber)
             && id.attempt.is_none()
@@ -116,13 +115,10 @@ impl Dispatcher {
         if id.attempt.is_none() && (refunds_if_late || id.charges_if_refunded || id.skips_denials) {
             id.number(self.attempt_numbers.lock().unwrap_or_else(PoisonError::into_inner).seed());
         }
-        if quorate_core::planted!(RefusedCallSentLater) && refunds_if_late {
-            return None;
-        }
-        Some(match refunds_if_late {
+        match refunds_if_late {
             true => Cleanup::LateGrants,
             false if id.skips_denials => Cleanup::Rollback,
             false => Cleanup::Never,
-        })
+        }
     }
 }

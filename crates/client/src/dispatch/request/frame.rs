@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_core::ShardVersion;
 use quorate_core::key::route;
 use quorate_proto::v1;
 use tokio::time::Instant;
@@ -11,10 +10,10 @@ use tokio::time::Instant;
 use super::{Call, Request};
 use crate::dispatch::{Dispatcher, into_decision};
 use crate::queue::outcome::Failure;
-use crate::queue::reply::{Cancellation, ReplySlot};
+use crate::queue::reply::ReplySlot;
 use crate::types::request::{Earlier, Origin};
 use crate::types::results::Checked;
-use crate::{CheckSpec, Decision, Error, ErrorKind, Limit};
+use crate::{CheckSpec, Decision, Error, Limit};
 
 impl Request {
     /// Returns the client that prechecks the call, and the caller's deadline. A node cannot precheck a call with a generated
@@ -22,7 +21,7 @@ impl Request {
     fn prechecker(&self) -> Option<(&Arc<Dispatcher>, Instant)> {
         let is_new = self.id.origin == Origin::Generated && self.life.earlier() != Earlier::Call;
         let dispatcher = self.unary.dispatcher.as_ref().filter(|_| is_new && self.call.limits().len() > 1)?;
-        Some((dispatcher, self.late.as_ref().map_or(self.deadline, |late| late.abandoned_at)))
+        Some((dispatcher, self.deadline))
     }
 
     /// Returns the denial of `spec`, if a precheck gets one.
@@ -48,19 +47,10 @@ impl Request {
             return None;
         };
         let dispatcher = self.unary.dispatcher.as_ref()?;
-        // Only the frame's session can tell a late grant from that of an earlier call, so it gets the whole deadline.
-        let cancellation = self.late.as_ref().map(|late| &late.cancellation);
-        spec.always_waits = cancellation.is_some();
-        let mut deadline = self.deadline;
-        if !spec.always_waits {
-            // The endpoints may be reachable where the leader is not, so they keep half of a long deadline.
-            deadline = deadline.min(self.started + dispatcher.deadline.max(self.unary.deadline / 2));
-        }
-        match dispatcher.try_request(spec, self.wire_id()?, deadline, cancellation).await? {
-            // The engine drops a canceled command that it has not sent.
-            Err(error) if error.kind() == ErrorKind::Closed && cancellation.is_some_and(|it| it.is_canceled()) => None,
-            result => Some(result.map(|decision| self.first_answer(decision))),
-        }
+        // The endpoints may be reachable where the leader is not, so they keep half of a long deadline.
+        let deadline = self.deadline.min(self.started + dispatcher.deadline.max(self.unary.deadline / 2));
+        let result = dispatcher.try_request(spec, self.wire_id()?, deadline).await?;
+        Some(result.map(|decision| self.first_answer(decision)))
     }
 
     fn first_answer(&self, decision: Decision) -> Checked {
@@ -76,21 +66,16 @@ impl Dispatcher {
         spec: &mut CheckSpec<'_>,
         request: v1::RequestId,
         deadline: Instant,
-        cancellation: Option<&Arc<Cancellation>>,
     ) -> Option<Result<Decision, Error>> {
-        let version = self.engine.routes.load().as_ref()?.topology.cluster_version;
         let has_one_route = has_one_route(spec.limits.iter().map(|limit| &limit.key));
-        if version < ShardVersion::REQUEST_IDS.get() || spec.peek || !has_one_route || self.takes_permit(spec) {
+        if self.engine.routes.load().is_none() || spec.peek || !has_one_route || self.takes_permit(spec) {
             return None;
         }
-        if !spec.always_waits && self.breaker_error(spec).is_some() {
+        if self.breaker_error(spec).is_some() {
             return None;
         }
         let overdue_at = Instant::now() + self.deadline;
-        let slot = |deadline| match cancellation {
-            Some(cancellation) => ReplySlot::refundable(deadline, overdue_at, Arc::clone(cancellation)),
-            None => ReplySlot::overdue_at(deadline, overdue_at),
-        };
+        let slot = |deadline| ReplySlot::overdue_at(deadline, overdue_at);
         spec.request = Some(Box::new(request));
         let submitted = self.submit_with_slot(spec, deadline, None, slot);
         spec.request = None;

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use quorate_core::ShardVersion;
 
 use super::life_cycle::{Action, Event};
 use super::{Call, Request};
@@ -18,7 +17,7 @@ use crate::types::charge::StoredCharge;
 use crate::types::request::Origin;
 
 impl Request {
-    /// Returns the call's hold on the grant of the caller's ID, if the cluster has holders.
+    /// Returns the call's hold on the grant of the caller's ID, if it has a number.
     pub(crate) fn hold(&self) -> Option<StoredCharge> {
         (self.id.attempt.is_some() && self.id.origin == Origin::Caller).then(|| self.hold_on(self.call.clone()))
     }
@@ -45,12 +44,6 @@ impl Drop for Request {
 }
 
 impl Dispatcher {
-    /// Returns whether the cluster's version has holders.
-    pub(crate) fn has_holders(&self) -> bool {
-        let routes = self.engine.routes.load();
-        routes.as_ref().is_some_and(|routes| routes.topology.cluster_version >= ShardVersion::HOLDERS.get())
-    }
-
     /// Gives up `hold` in the background.
     fn give_up(self: &Arc<Self>, hold: Arc<StoredCharge>) {
         self.background_refunds.spawn(Arc::clone(self).refund_unused(hold).boxed());

@@ -12,7 +12,6 @@
 //! Invariants:
 //! - A call that fails without `may_have_charged` holds nothing.
 //! - Under [`Cleanup::LateGrants`], each possible charge ends as served or given up.
-//! - All attempts that may have been executed have the same kind of name.
 
 use crate::types::request::Earlier;
 use crate::{Error, ErrorKind};
@@ -61,7 +60,7 @@ pub(super) enum Cleanup {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct MovesOn {
     pub(super) if_superseded: bool,
-    /// Below cluster version 7, only the client can tell this and the next.
+    /// Under an idempotency key, only the client can tell this and the next.
     pub(super) after_refund: bool,
     pub(super) after_denial: bool,
 }
@@ -105,8 +104,6 @@ pub(super) enum Event {
 #[derive(Debug)]
 pub(super) enum Action {
     Send(Path),
-    /// Send a unary call with the generated text as an idempotency key, because the cluster has no request IDs.
-    SendAsKey,
     /// Start again with the ID's successor.
     MoveOn,
     /// Return the answer.
@@ -214,11 +211,6 @@ impl LifeCycle {
     fn on_unary_failure(&mut self, error: Error) -> Action {
         let may_rename = !error.may_have_charged() && !matches!(self.earlier, Earlier::Frame(_));
         match (self.terms.name, error.kind()) {
-            // The endpoints now lead to an older cluster, which forbids unknown calls if it authenticates.
-            (name, ErrorKind::Unsupported | ErrorKind::Forbidden) if name.is_generated() && may_rename => {
-                self.terms.name = Name::Key;
-                return Action::SendAsKey;
-            }
             // The quota of stored denials may be full. This error is not stored either, so it is no safer than a denial
             // without a record.
             (Name::GeneratedWithDenial, ErrorKind::IdempotencyFull) if may_rename && self.earlier != Earlier::Call => {

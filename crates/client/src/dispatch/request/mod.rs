@@ -5,17 +5,15 @@
 //!
 //! - `call` has the messages, and `frame` the two paths that need none.
 //! - `decide` adds what a client's call has beyond one of [`Limits`](crate::limits::Limits): the circuit breaker and the fallback.
-//! - `give_up` ends unused grants, and `late_answer` does so in an older cluster.
+//! - `give_up` ends unused grants.
 
 mod call;
 mod decide;
 mod frame;
 mod give_up;
-mod late_answer;
 mod life_cycle;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use prost::Message;
 use quorate_proto::v1::{self, batched_call::Method};
@@ -23,12 +21,11 @@ use tokio::time::Instant;
 
 pub(crate) use self::call::{Call, to_spec, to_wire};
 use self::frame::may_lack_rollback;
-use self::late_answer::Late;
 use self::life_cycle::{Action, Cleanup, Event, LifeCycle, MovesOn, Name, Path, Terms};
 use super::unary::{Unary, validate_key};
 use crate::transport::unary::{Idempotency, random_key};
 use crate::types::charge::StoredCharge;
-use crate::types::request::{CallerKind, Earlier, Ended, Origin, RequestId, successor};
+use crate::types::request::{CallerKind, Ended, Origin, RequestId, successor};
 use crate::types::results::{Adjusted, Checked};
 use crate::{CheckSpec, Error, Limit, caps};
 
@@ -41,8 +38,6 @@ pub(crate) struct Request {
     successors: u32,
     call: Call,
     life: LifeCycle,
-    /// Set if the call goes on without its caller, so that a late grant can be refunded.
-    late: Option<Late>,
     /// The time at which the call started under `text`, and its deadline.
     started: Instant,
     deadline: Instant,
@@ -51,7 +46,7 @@ pub(crate) struct Request {
 impl Request {
     pub(crate) fn new(unary: Unary, id: RequestId) -> Request {
         let (text, life, now) = (Arc::clone(&id.text), LifeCycle::new(id.earlier), Instant::now());
-        Request { unary, id, text, successors: 0, call: Call::default(), life, late: None, started: now, deadline: now }
+        Request { unary, id, text, successors: 0, call: Call::default(), life, started: now, deadline: now }
     }
 
     /// Sends `call`, which has the limits of `spec`, within the deadline of the unary call.
@@ -70,7 +65,6 @@ impl Request {
                 Ok((response, replayed)) => break super::unary::adjusted(&response, replayed),
                 Err(error) => match self.life.on(Event::Failure(error)) {
                     Action::Fail(error) => break Err(error),
-                    Action::SendAsKey => self.forget_request_ids(),
                     action => debug_assert!(matches!(action, Action::Send(Path::Unary)), "{action:?}"),
                 },
             }
@@ -90,10 +84,6 @@ impl Request {
                 Action::Send(Path::Frame) => self.send_frame(spec).await,
                 // Boxed, so that a check in a frame keeps a small future.
                 Action::Send(Path::Unary) => Some(Box::pin(self.send_unary()).await),
-                Action::SendAsKey => {
-                    self.forget_request_ids();
-                    Some(Box::pin(self.send_unary()).await)
-                }
                 Action::MoveOn => {
                     self.move_on();
                     action = self.start(Path::Precheck, until, cleanup)?;
@@ -117,12 +107,10 @@ impl Request {
     fn start(&mut self, first: Path, until: Instant, cleanup: Cleanup) -> Result<Action, Error> {
         let id = &self.id;
         let is_numbered = id.attempt.is_some();
-        // A generated name is a key until a response has shown that the cluster has request IDs.
-        let has_request_ids = is_numbered || self.unary.connections.has_request_ids.load(Ordering::Relaxed);
         let name = match (id.origin, id.keeps_denial) {
             (Origin::Caller, _) => Name::Supplied,
-            (Origin::Generated, None) if has_request_ids => Name::GeneratedWithDenial,
-            (Origin::Generated, _) if has_request_ids => Name::Generated,
+            (Origin::Generated, None) => Name::GeneratedWithDenial,
+            (Origin::Generated, _) => Name::Generated,
             _ => Name::Key,
         };
         match id.origin {
@@ -144,10 +132,6 @@ impl Request {
             after_denial: id.skips_denials,
         };
         Ok(self.life.on(Event::Start(Terms { name, first, is_numbered, cleanup, moves_on })))
-    }
-
-    fn forget_request_ids(&self) {
-        self.unary.connections.has_request_ids.store(false, Ordering::Relaxed);
     }
 
     fn move_on(&mut self) {
@@ -181,7 +165,6 @@ impl Request {
             return checked;
         }
         let is_middleware = self.id.caller == CallerKind::Middleware;
-        let is_shared = is_middleware && self.id.attempt.is_none() && checked.decision.replayed;
         // A waiting call may still have to give up.
         let call = if self.id.skips_denials { self.call.clone() } else { std::mem::take(&mut self.call) };
         let stored = match (call, &checked.refund, self.wire_id()) {
@@ -192,8 +175,7 @@ impl Request {
             }
             _ => StoredCharge::Unrefundable,
         };
-        // Without holders, the charge of a replay belongs to an earlier request.
-        checked.decision.charge_taken = is_shared || matches!(stored, StoredCharge::Unrefundable);
+        checked.decision.charge_taken = matches!(stored, StoredCharge::Unrefundable);
         checked.decision.stored = Some(Arc::new(stored));
         checked
     }
@@ -222,9 +204,6 @@ impl Request {
         &mut self,
         method: impl FnOnce(Option<v1::RequestId>, String) -> Method,
     ) -> Result<(A, bool), Error> {
-        // A call that may have been executed needs its answer, even if its caller has gone.
-        let may_cancel = !matches!(self.life.earlier(), Earlier::Frame(_));
-        self.unary.cancellation = self.late.as_ref().filter(|_| may_cancel).map(|it| Arc::clone(&it.cancellation));
         let request = self.wire_id();
         let key = if request.is_some() { String::new() } else { self.text.to_string() };
         let is_named = self.id.origin != Origin::Unnamed;

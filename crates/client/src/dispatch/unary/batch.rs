@@ -1,7 +1,7 @@
 //! Sends the calls that are ready at the same moment, for one endpoint and with the same credentials, in one request.
 //!
-//! No call waits for others: a batch leaves as soon as the runtime has run the tasks that are ready. A call that is alone,
-//! or whose node knows no batches, is handed back to go by itself.
+//! No call waits for others: a batch leaves as soon as the runtime has run the tasks that are ready. A call that is alone
+//! is handed back to go by itself.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 use crate::caps;
 use crate::task::Runtime;
@@ -36,15 +36,11 @@ struct Queued {
     reply: oneshot::Sender<Outcome>,
 }
 
-#[derive(Default)]
-struct State {
-    /// The calls whose task has yet to send them.
-    queued: HashMap<Destination, Vec<Queued>>,
-    paused_until: Option<Instant>,
-}
+/// The calls whose task has yet to send them.
+type Queues = HashMap<Destination, Vec<Queued>>;
 
 #[derive(Clone)]
-pub(super) struct Batcher(Arc<(Mutex<State>, Runtime)>);
+pub(super) struct Batcher(Arc<(Mutex<Queues>, Runtime)>);
 
 /// Sends the queued calls of one destination. If its runtime stops first, it hands them back.
 struct Flush {
@@ -54,14 +50,14 @@ struct Flush {
 
 impl Flush {
     fn take(&mut self) -> Option<(Destination, Vec<Queued>)> {
-        self.batcher.lock().queued.remove_entry(&self.destination.take()?)
+        self.batcher.lock().remove_entry(&self.destination.take()?)
     }
 
     async fn run(mut self, channel: Channel) {
         tokio::task::yield_now().await;
         let Some((to, calls)) = self.take() else { return };
-        let send = |batch| self.batcher.send(channel.clone(), &to, batch);
-        futures::future::join_all(divide(calls).into_iter().map(send)).await;
+        let send_batch = |batch| send(channel.clone(), &to, batch);
+        futures::future::join_all(divide(calls).into_iter().map(send_batch)).await;
     }
 }
 
@@ -76,9 +72,9 @@ impl Batcher {
         Batcher(Arc::new((Mutex::default(), runtime)))
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        let (state, _) = &*self.0;
-        state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Queues> {
+        let (queues, _) = &*self.0;
+        queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the result, or `None` if the caller must send the call by itself.
@@ -90,11 +86,8 @@ impl Batcher {
     ) -> Option<Result<v1::BatchedResult, Status>> {
         let (reply, outcome) = oneshot::channel();
         let is_first = {
-            let mut state = self.lock();
-            if state.paused_until.is_some_and(|until| Instant::now() < until) {
-                return None;
-            }
-            let queued = state.queued.entry(destination.clone()).or_default();
+            let mut queues = self.lock();
+            let queued = queues.entry(destination.clone()).or_default();
             queued.push(Queued { method, deadline, reply });
             queued.len() == 1
         };
@@ -105,44 +98,35 @@ impl Batcher {
         let result = outcome.await.unwrap_or_else(|_| Some(Err(Status::unknown("the node sent no result"))))?;
         Some(result.and_then(or_status))
     }
+}
 
-    async fn send(&self, channel: Channel, to: &Destination, batch: Vec<Queued>) {
-        let (now, latest) = (Instant::now(), batch.iter().map(|call| call.deadline).max());
-        let Some(latest) = latest.filter(|_| batch.len() > 1) else {
-            return hand_back(batch.into_iter().map(|call| call.reply));
+async fn send(channel: Channel, to: &Destination, batch: Vec<Queued>) {
+    let (now, latest) = (Instant::now(), batch.iter().map(|call| call.deadline).max());
+    let Some(latest) = latest.filter(|_| batch.len() > 1) else {
+        return hand_back(batch.into_iter().map(|call| call.reply));
+    };
+    let split = |Queued { method, deadline, reply }| {
+        let timeout_us = deadline.saturating_duration_since(now).as_micros() as u64;
+        (v1::BatchedCall { timeout_us, method: Some(method) }, Some(reply))
+    };
+    let (calls, mut replies): (Vec<_>, Vec<_>) = batch.into_iter().map(split).unzip();
+    let request = request(v1::LimitsBatch { calls }, to, latest);
+    let exchange = async {
+        let mut results = LimitsBatchesClient::new(channel).run(request).await?.into_inner();
+        // From here on, a failure leaves the outcome of the remaining calls unknown, whatever its code.
+        let unknown = |status: Status| match connection_error(&status) {
+            Some(_) => status,
+            None => Status::unknown(status.message()),
         };
-        let split = |Queued { method, deadline, reply }| {
-            let timeout_us = deadline.saturating_duration_since(now).as_micros() as u64;
-            (v1::BatchedCall { timeout_us, method: Some(method) }, Some(reply))
-        };
-        let (calls, mut replies): (Vec<_>, Vec<_>) = batch.into_iter().map(split).unzip();
-        let request = request(v1::LimitsBatch { calls }, to, latest);
-        let exchange = async {
-            let mut results = match LimitsBatchesClient::new(channel).run(request).await {
-                Ok(response) => response.into_inner(),
-                // A node that authenticates its callers forbids the calls that it does not know.
-                Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-                    self.lock().paused_until = Some(now + caps::LIMITS_BATCH_RETRY_INTERVAL);
-                    hand_back(replies.drain(..).flatten());
-                    return Ok(());
-                }
-                Err(status) => return Err(status),
-            };
-            // From here on, a failure leaves the outcome of the remaining calls unknown, whatever its code.
-            let unknown = |status: Status| match connection_error(&status) {
-                Some(_) => status,
-                None => Status::unknown(status.message()),
-            };
-            while let Some(result) = results.message().await.map_err(unknown)? {
-                if let Some(reply) = replies.get_mut(result.index as usize).and_then(Option::take) {
-                    let _ = reply.send(Some(Ok(result)));
-                }
+        while let Some(result) = results.message().await.map_err(unknown)? {
+            if let Some(reply) = replies.get_mut(result.index as usize).and_then(Option::take) {
+                let _ = reply.send(Some(Ok(result)));
             }
-            Ok(())
-        };
-        if let Ok(Err(status)) = timeout_at(latest, exchange).await {
-            replies.into_iter().flatten().for_each(|reply| drop(reply.send(Some(Err(status.clone())))));
         }
+        Ok::<(), Status>(())
+    };
+    if let Ok(Err(status)) = timeout_at(latest, exchange).await {
+        replies.into_iter().flatten().for_each(|reply| drop(reply.send(Some(Err(status.clone())))));
     }
 }
 

@@ -152,7 +152,6 @@ impl PooledAttempts<'_> {
         let cluster = self.route.as_ref().map_or_else(|| peer.cluster.clone(), Route::cluster);
         let to = Destination { address: peer.address.clone(), cluster, authorization };
         let deadline = self.attempt_deadline();
-        self.ensure_wanted()?;
         let answer = self.bounded(peer, deadline, self.send(&to, &channel, deadline)).await;
         match &answer {
             Ok(_) if self.route.is_none() => connections.discover_if_due(&to, channel),
@@ -160,12 +159,6 @@ impl PooledAttempts<'_> {
             _ => {}
         }
         self.conclude(answer)
-    }
-
-    /// Fails if the caller has gone before any attempt may have been executed.
-    fn ensure_wanted(&self) -> Result<(), Error> {
-        let is_canceled = self.unary.cancellation.as_ref().is_some_and(|it| it.is_canceled());
-        if is_canceled && !self.failures.failover.may_have_run { Err(self.failures.error()) } else { Ok(()) }
     }
 
     /// Returns whether the call should go on until its deadline.
@@ -223,7 +216,6 @@ impl Attempts for PooledAttempts<'_> {
     }
 
     async fn step(&mut self) -> Result<Step<v1::BatchedResult>, Error> {
-        self.ensure_wanted()?;
         let peer = match self.next_peer() {
             Some(peer) if Instant::now() < self.failures.failover.deadline => peer,
             _ => {
@@ -317,7 +309,6 @@ impl Unary {
                 route.record_answer();
             }
             self.replayed.store(result.replayed, Ordering::Relaxed);
-            self.connections.has_request_ids.fetch_or(result.request_ids, Ordering::Relaxed);
             Ok(result)
         })
     }
@@ -377,7 +368,6 @@ fn encode(method: Option<&Method>) -> Encoded {
 fn batched(response: Response<Bytes>) -> v1::BatchedResult {
     v1::BatchedResult {
         replayed: response.metadata().contains_key(trailers::REPLAYED),
-        request_ids: response.metadata().contains_key(trailers::REQUEST_IDS),
         response: response.into_inner(),
         ..Default::default()
     }

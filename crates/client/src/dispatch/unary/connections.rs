@@ -1,6 +1,5 @@
 //! [`Connections`]: the state that the unary calls of one client share.
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::future::BoxFuture;
@@ -55,8 +54,6 @@ pub(crate) struct Connections {
     pub(super) fake: Option<Arc<dyn FakeNodes>>,
     /// If set, it gets the calls that it can carry.
     pub(super) wire: Option<Arc<dyn Wire>>,
-    /// Whether a response has shown that the cluster has request IDs.
-    pub(crate) has_request_ids: AtomicBool,
     /// The canceled corrections of calls without a client.
     pub(super) background: BackgroundCount,
     discovered_at: Mutex<Option<Instant>>,
@@ -69,7 +66,6 @@ impl Connections {
             pool,
             fake,
             wire,
-            has_request_ids: AtomicBool::new(false),
             background: BackgroundCount::default(),
             discovered_at: Mutex::default(),
         })

@@ -26,7 +26,6 @@ pub(super) use self::route::KnownHandles;
 use super::Dispatcher;
 use crate::caps;
 use crate::error::{Error, ErrorKind};
-use crate::queue::reply::Cancellation;
 use crate::types::charge::StoredCharge;
 use crate::types::decision::Decision;
 use crate::types::results::{Checked, Handle, Settled};
@@ -42,8 +41,6 @@ pub(crate) struct Unary {
     pub(crate) idempotency_key: Option<Arc<str>>,
     /// Whether the latest answer was replayed.
     pub(crate) replayed: Arc<AtomicBool>,
-    /// Once this is set, the call is sent only if it may have been executed.
-    pub(super) cancellation: Option<Arc<Cancellation>>,
     pub(crate) deadline: Duration,
     /// The call's whole wait, if the caller has not chosen it. The call then fails at once in a longer outage.
     pub(crate) default_wait: Option<Duration>,
@@ -71,7 +68,6 @@ impl Unary {
             caller: Caller::Builder,
             idempotency_key: None,
             replayed: Arc::default(),
-            cancellation: None,
             deadline: caps::LIMITS_TIMEOUT,
             default_wait: None,
         }

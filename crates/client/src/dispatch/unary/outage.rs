@@ -73,13 +73,7 @@ impl Unary {
 
     /// Returns a call whose result no caller gets.
     fn detached(&self, method: Method, timeout: Duration) -> impl Future<Output = ()> + Send + 'static {
-        let unary = Unary {
-            default_wait: None,
-            deadline: timeout,
-            cancellation: None,
-            replayed: Default::default(),
-            ..self.clone()
-        };
+        let unary = Unary { default_wait: None, deadline: timeout, replayed: Default::default(), ..self.clone() };
         async move {
             if let Err(error) = unary.exchange(Idempotency::Idempotent, timeout, Some(method)).await {
                 tracing::debug!(%error, "a call in the background has failed");

@@ -42,7 +42,7 @@ fn limit_decision(wire: v1::LimitAnswer) -> Result<LimitDecision, Error> {
     if let Some(balance) = wire.credits {
         core.set_credits(balance);
     }
-    // Older nodes state no reason.
+    // A stored answer may state no reason.
     let is_final = wire.reason.is_empty() && !wire.allowed && wire.retry_after_us.is_none();
     let reason = if is_final { Some(DenialReason::Cost) } else { DenialReason::from_name(&wire.reason) };
     Ok(LimitDecision {

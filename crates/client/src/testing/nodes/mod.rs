@@ -301,8 +301,8 @@ impl Nodes {
         self.publish();
     }
 
-    /// Sets the cluster version that the clients are told. The nodes still serve every call.
-    pub(crate) fn announce_version(&self, version: u32) {
+    /// Sets the cluster version in the topology.
+    pub fn set_cluster_version(&self, version: u32) {
         let mut state = self.lock();
         state.cluster_version = version;
         state.epoch += 1;

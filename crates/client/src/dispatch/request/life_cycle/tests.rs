@@ -68,7 +68,7 @@ impl Model {
 
     fn apply(&mut self, event: Event, copy: Event) {
         self.history.push(format!("{event:?}"));
-        let (name, stored_denial) = (self.life.name(), self.life.stores_denial());
+        let stored_denial = self.life.stores_denial();
         let action = self.life.on(copy);
         match &event {
             Event::Failure(error) if error.may_have_charged() => self.has_lost_attempt = true,
@@ -81,11 +81,6 @@ impl Model {
         }
         self.step = match (action, event) {
             (Action::Send(path), _) => Step::Sent(path),
-            (Action::SendAsKey, _) => {
-                assert!(!self.has_lost_attempt, "the call may be charged under two names: {self:?}");
-                assert!(name != Name::Supplied && self.life.name() == Name::Key, "{self:?}");
-                Step::Sent(Path::Unary)
-            }
             (Action::MoveOn, event) => {
                 let is_spent = match event {
                     Event::Grant { is_refunded_in_full } => is_refunded_in_full,

@@ -58,7 +58,7 @@ impl ClusterState {
 }
 
 fn respond(response: &impl Message, replayed: bool) -> v1::BatchedResult {
-    v1::BatchedResult { response: response.encode_to_vec().into(), replayed, request_ids: true, ..Default::default() }
+    v1::BatchedResult { response: response.encode_to_vec().into(), replayed, ..Default::default() }
 }
 
 fn invalid(problem: impl std::fmt::Display) -> Status {

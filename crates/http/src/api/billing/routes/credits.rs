@@ -19,11 +19,10 @@ const LOT_ID: Field = required(
 const LOT_UNITS: Field = required("units", Schema::integer(1, UNITS).about("The size of the lot."));
 const VOID_UNITS: Field = optional(
     "units",
-    Schema::integer(1, UNITS).about(
-        "Take back only this many of the lot's units, in all: the largest number received counts. Needs cluster version 7.",
-    ),
+    Schema::integer(1, UNITS)
+        .about("Take back only this many of the lot's units, in all: the largest number received counts."),
 );
-const LOTS: Field = optional("lots", Schema::BOOL.about("List each key's lots too. Needs cluster version 7."));
+const LOTS: Field = optional("lots", Schema::BOOL.about("List each key's lots too."));
 const EXPIRES: Field = optional(
     "expires",
     times::INSTANT_OR_PERIOD_END.about("An instant, or the end of the key's running window. Default: never."),
@@ -38,7 +37,7 @@ pub(in crate::api) const ADD_CREDITS: Route = Route {
         id: "addCredits",
         summary: "Add a lot of credits to a key",
         description: "The policy must have credits. A repeat of the ID changes nothing, and is refused if its units \
-                      differ. Needs the role billing or operator, and cluster version 6.",
+                      differ. Needs the role billing or operator.",
         example: r#"{"policy": "wallet", "key": "acme", "id": "order-17", "units": 1000}"#,
         idempotency_key: IdempotencyKey::Unused,
         success: Success::new("Credited", "The key knows the ID."),
@@ -62,7 +61,7 @@ pub(in crate::api) const VOID_CREDITS: Route = Route {
         id: "voidCredits",
         summary: "End a lot of credits, or take back a part of it",
         description: "It is safe to repeat. If the ID is unknown, the void applies to a later add of it. Needs the role \
-                      billing or operator, and cluster version 6.",
+                      billing or operator.",
         example: r#"{"policy": "wallet", "key": "acme", "id": "order-17"}"#,
         idempotency_key: IdempotencyKey::Unused,
         success: Success::new("Credited", "The key knows the void."),

@@ -17,7 +17,7 @@ pub(in crate::api) const UNBLOCK: Route = Route {
     operation: Operation {
         id: "unblock",
         summary: "Lift a key's block",
-        description: "Its usage stays. Needs the right to reset, and cluster version 6.",
+        description: "Its usage stays. Needs the right to reset.",
         example: r#"{"policy": "login", "key": "alice"}"#,
         idempotency_key: IdempotencyKey::NamesChange,
         success: Success::new("Unblocked", "The key has no block."),
@@ -52,7 +52,7 @@ pub(in crate::api) const ERASE: Route = Route {
         id: "erase",
         summary: "Remove all that the cluster holds under a key",
         description: "Without force, a key with recorded totals or a balance gets 409 needs_force. Needs the role \
-                      billing or operator, and cluster version 6.",
+                      billing or operator.",
         example: r#"{"key": "acme", "dry_run": true}"#,
         idempotency_key: IdempotencyKey::NamesChange,
         success: Success::new("Erasure", "The data that this attempt removed, or that force would remove."),

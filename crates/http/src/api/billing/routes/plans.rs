@@ -115,7 +115,7 @@ pub(in crate::api) const REVISION: Route = Route {
         id: "planRevision",
         summary: "Get a key's revision",
         description: "Get it before reading the subscription from the billing system, and pass it to the sync. Needs \
-                      the role billing or operator, and cluster version 6.",
+                      the role billing or operator.",
         example: r#"{"key": "acme"}"#,
         idempotency_key: IdempotencyKey::Unused,
         success: Success::new("KeyRevision", "The revision."),
@@ -132,7 +132,7 @@ pub(in crate::api) const SYNC: Route = Route {
         summary: "Set the whole state of a key's subscription",
         description: "Replaces the assignment and the scheduled change together. An omitted anchor is kept. After 409 \
                       stale_revision, get a new revision and read the subscription again. Needs the role billing or \
-                      operator, and cluster version 6.",
+                      operator.",
         example: r#"{"key": "acme", "plan": "pro", "anchor": "2026-03-15T10:22:00Z",
                      "next": {"plan": null, "at": "2026-04-15T10:22:00Z"}}"#,
         idempotency_key: IdempotencyKey::NamesChange,
