@@ -14,7 +14,7 @@ use crate::error::{Error, unexpected_response};
 use crate::telemetry::observe;
 use crate::time::to_duration;
 use crate::types::check_spec::{CheckSpec, Limit};
-use crate::types::request::{Earlier, RequestId};
+use crate::types::request::RequestId;
 use crate::types::results::Adjusted;
 
 /// A call that changes a key's usage without checking its limit. Created by [`Client::adjust`](crate::Client::adjust);
@@ -72,8 +72,8 @@ impl<'a> Adjust<'a> {
     }
 
     async fn run(self) -> Result<Adjusted, Error> {
-        let earlier = self.request.as_ref().map_or(Earlier::None, |id| id.earlier);
-        self.send().await.map_err(|error| earlier.cover(error))
+        let is_retry = self.request.as_ref().is_some_and(|id| id.is_retry);
+        self.send().await.map_err(|error| if is_retry { error.after_earlier_attempt() } else { error })
     }
 
     async fn send(self) -> Result<Adjusted, Error> {

@@ -19,7 +19,7 @@ use crate::time::{to_duration, to_micros};
 use crate::types::charge::StoredCharge;
 use crate::types::check_spec::{CheckSpec, Limit};
 use crate::types::decision::{DecidedBy, Decision, LimitDecision};
-use crate::types::request::RequestId;
+use crate::types::request::{Identity, RequestId};
 use crate::types::results::Handle;
 
 /// A call that charges an estimated cost, and resolves to a [`Reservation`]. Created by
@@ -138,7 +138,7 @@ impl<'a> Reserve<'a> {
     /// Only the cluster issues handles. So the call's default deadline is at least five seconds, and it falls back only if
     /// it sets [`on_unavailable`](Self::on_unavailable) itself.
     pub fn with_handle(mut self) -> Self {
-        self.request.get_or_insert_with(RequestId::generated);
+        self.request.get_or_insert_with(|| RequestId::without_text(Identity::ForHandle));
         self
     }
 

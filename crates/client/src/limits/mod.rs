@@ -21,7 +21,7 @@ use crate::transport::token::Token;
 use crate::transport::unary::Idempotency;
 use crate::types::check_spec::{CheckSpec, Limit, limit};
 pub use crate::types::request::ForwardedAttempt;
-use crate::types::request::{CallerKind, Earlier, Origin};
+use crate::types::request::Identity;
 use crate::types::results::{Adjusted, Handle, Settled};
 pub use crate::types::results::{Checked, Renewed, Reserved};
 #[cfg(doc)]
@@ -78,7 +78,7 @@ pub struct Limits {
 #[allow(clippy::missing_errors_doc, reason = "the type's documentation lists the errors of all calls")]
 impl Limits {
     pub(crate) fn new(unary: Unary) -> Limits {
-        Limits { unary, id: RequestId { keeps_denial: None, caller: CallerKind::Gateway, ..RequestId::generated() } }
+        Limits { unary, id: RequestId::without_text(Identity::ForResends { may_be_proxied: true }) }
     }
 
     /// Acts under `token`, instead of the builder's token and certificate.
@@ -102,7 +102,8 @@ impl Limits {
     /// nothing, but after a denial it may be decided anew. Other calls ignore it.
     #[must_use]
     pub fn request_id(mut self, id: impl Into<String>) -> Self {
-        (self.id.text, self.id.origin) = (id.into().into(), Origin::Caller);
+        self.id.text = id.into().into();
+        self.id.identity = Identity::Gateway(None);
         self.unary.replayed = Arc::default();
         self
     }
@@ -111,9 +112,14 @@ impl Limits {
     /// and [`keep_denials`](Self::keep_denials) from `id`.
     #[must_use]
     pub fn with_id(mut self, id: &RequestId) -> Self {
-        let RequestId { ttl, earlier, keeps_denial, attempt, .. } = *id;
-        self.id = RequestId { ttl, earlier, keeps_denial, attempt, ..self.id };
-        if id.origin == Origin::IdempotencyKey { self.idempotency_key(&*id.text) } else { self.request_id(&*id.text) }
+        let RequestId { ttl, is_retry, keeps_denial, .. } = *id;
+        self.id = RequestId { ttl, is_retry, keeps_denial, ..self.id };
+        if id.identity == Identity::Key {
+            return self.idempotency_key(&*id.text);
+        }
+        self = self.request_id(&*id.text);
+        self.id.identity = Identity::Gateway(id.identity.forwarded_attempt());
+        self
     }
 
     /// Sets the time for which the answer to a request ID is kept: from 10 seconds to 24 hours. The default is 10 minutes.
@@ -129,7 +135,10 @@ impl Limits {
     /// fill their quota. Without such a proxy, `false` saves their memory.
     #[must_use]
     pub fn keep_denials(mut self, keeps_denials: bool) -> Self {
-        self.id.keeps_denial = Some(keeps_denials);
+        self.id.keeps_denial = keeps_denials;
+        if let Identity::ForResends { may_be_proxied } = &mut self.id.identity {
+            *may_be_proxied = keeps_denials;
+        }
         self
     }
 
@@ -147,8 +156,8 @@ impl Limits {
     /// [`Error::may_have_charged`] if the outcome of an attempt is unknown.
     #[must_use]
     pub fn without_generated_keys(mut self) -> Self {
-        if self.id.origin == Origin::Generated {
-            self.id.origin = Origin::Unnamed;
+        if self.id.identity.is_generated() {
+            self.id.identity = Identity::Unnamed;
         }
         self.unary.replayed = Arc::default();
         self
@@ -221,11 +230,11 @@ impl Limits {
     /// [`HandleExpired`](ErrorKind::HandleExpired), and the check is not charged if it still arrives.
     pub async fn refund_check(&self, spec: impl Into<CheckSpec<'_>>) -> Result<usize, Error> {
         let call = Some(to_wire(&mut spec.into())?);
-        if self.id.origin != Origin::Caller {
+        if !self.id.identity.is_supplied_id() {
             return Err(Error::invalid("the refund of a check needs the request ID of that check"));
         }
         let id = self.name()?;
-        let request = id.to_wire(&id.text, id.earlier == Earlier::Call || id.keeps_denial == Some(true));
+        let request = id.to_wire(&id.text, id.is_retry || id.keeps_denial);
         request.retention().map_err(|problem| Error::invalid(problem.to_string()))?;
         let (unary, method) =
             (self.unary.clone(), Method::RefundCheck(v1::CheckWithId { request: Some(request), call }));
@@ -298,10 +307,10 @@ impl Limits {
     /// Returns the request ID or the idempotency key of a call that charges.
     fn name(&self) -> Result<RequestId, Error> {
         match &self.unary.idempotency_key {
-            Some(_) if self.id.origin == Origin::Caller => {
+            Some(_) if self.id.identity.is_supplied_id() => {
                 Err(Error::invalid("the call has both a request ID and an idempotency key; send one of them"))
             }
-            Some(key) => Ok(RequestId { text: Arc::clone(key), origin: Origin::IdempotencyKey, ..self.id.clone() }),
+            Some(key) => Ok(RequestId { text: Arc::clone(key), identity: Identity::Key, ..self.id.clone() }),
             None => Ok(self.id.clone()),
         }
     }

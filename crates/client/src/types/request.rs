@@ -6,8 +6,8 @@ use std::time::Duration;
 use quorate_proto::v1;
 use sha2::{Digest as _, Sha256};
 
+use crate::caps;
 use crate::time::micros;
-use crate::{Error, ErrorKind, caps};
 
 /// Identifies one call, so that any process can repeat it and it is charged once.
 ///
@@ -31,27 +31,53 @@ use crate::{Error, ErrorKind, caps};
 #[non_exhaustive]
 pub struct RequestId {
     pub(crate) text: Arc<str>,
-    pub(crate) origin: Origin,
+    pub(crate) identity: Identity,
     pub(crate) ttl: Option<Duration>,
-    pub(crate) earlier: Earlier,
-    /// `None` keeps the denial of a generated ID, while there is memory for it.
-    pub(crate) keeps_denial: Option<bool>,
+    /// Whether an earlier call may have reached the ID and its successors.
+    pub(crate) is_retry: bool,
+    pub(crate) keeps_denial: bool,
     pub(crate) charges_if_refunded: bool,
     /// Whether a replayed denial leads to the [`successor`], because the call waits for a grant.
     pub(crate) skips_denials: bool,
-    pub(crate) caller: CallerKind,
-    /// Set once the call has a number.
-    pub(crate) attempt: Option<v1::Attempt>,
 }
 
-/// The code that makes a call with a [`RequestId`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CallerKind {
+/// The kind of name that a call has, and the code that has chosen it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Identity {
+    /// An application's request ID.
     Application,
-    /// Middleware, which moves on from a lapsed denial, and whose handler refunds only its own hold.
+    /// The request ID of middleware, which moves on from a lapsed denial, and whose handler refunds only its own hold.
     Middleware,
-    /// A gateway, whose own caller moves on to successors and gives up the attempts that it has numbered.
-    Gateway,
+    /// The request ID of a gateway's caller, and the caller's attempt, if any. That caller moves on to successors.
+    Gateway(Option<v1::Attempt>),
+    /// An idempotency key.
+    Key,
+    /// A request ID that the client generates, so that a reservation gets a handle.
+    ForHandle,
+    /// A request ID that `Limits` generates, so that it can resend the call.
+    ForResends {
+        /// Whether a proxy may deliver a copy of the call later.
+        may_be_proxied: bool,
+    },
+    /// No name, so the call is not safe to repeat.
+    Unnamed,
+}
+
+impl Identity {
+    /// Returns whether the caller has supplied a request ID.
+    pub(crate) fn is_supplied_id(self) -> bool {
+        matches!(self, Identity::Application | Identity::Middleware | Identity::Gateway(_))
+    }
+
+    /// Returns whether each call generates its own request ID, which no other call can repeat.
+    pub(crate) fn is_generated(self) -> bool {
+        matches!(self, Identity::ForHandle | Identity::ForResends { .. })
+    }
+
+    /// Returns the attempt that a gateway forwards.
+    pub(crate) fn forwarded_attempt(self) -> Option<v1::Attempt> {
+        if let Identity::Gateway(attempt) = self { attempt } else { None }
+    }
 }
 
 /// The attempt of a gateway's caller, and the stored answers from which that moves on. Not part of the stable API.
@@ -65,68 +91,29 @@ pub struct ForwardedAttempt {
     pub after_lapsed_denial: bool,
 }
 
-/// The kind of a [`RequestId`]'s text.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
-    Caller,
-    IdempotencyKey,
-    /// There is no text: each call generates its own, which no other call can repeat.
-    Generated,
-    /// There is no text, so the call is not safe to repeat.
-    Unnamed,
-}
-
-/// What may have reached the cluster under an ID before the next attempt.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Earlier {
-    None,
-    /// Another call, which may have reached the ID's successors too.
-    Call,
-    /// Something has, because a frame was refused as a repeat. The attempt may then hold the grant.
-    Record,
-    /// This call's frame, which has failed with this kind of error.
-    Frame(ErrorKind),
-}
-
-impl Earlier {
-    /// Returns the `error` of an attempt as that of the whole call.
-    pub(crate) fn cover(self, error: Error) -> Error {
-        match self {
-            Earlier::None => error,
-            Earlier::Call | Earlier::Record => error.after_earlier_attempt(),
-            Earlier::Frame(kind) if error.kind().is_unavailable() => {
-                let advice = "it may have been executed; repeat it with the same request ID as a retry";
-                Error::new(kind, format!("no node completed the call in time; {advice}")).charged(true)
-            }
-            Earlier::Frame(_) => error.charged(true),
-        }
-    }
-}
-
 impl RequestId {
     /// Creates an ID whose answer is kept for 10 minutes.
     pub fn new(id: impl Into<String>) -> RequestId {
         RequestId {
             text: id.into().into(),
-            origin: Origin::Caller,
+            identity: Identity::Application,
             ttl: None,
-            earlier: Earlier::None,
-            keeps_denial: Some(false),
+            is_retry: false,
+            keeps_denial: false,
             charges_if_refunded: false,
             skips_denials: false,
-            caller: CallerKind::Application,
-            attempt: None,
         }
     }
 
     /// Creates an idempotency key, which belongs to the principal alone. Prefer
     /// [`new`](Self::new): a key costs another commit, is always kept for 10 minutes, and its check cannot be refunded.
     pub fn idempotency_key(key: impl Into<String>) -> RequestId {
-        RequestId { origin: Origin::IdempotencyKey, ..RequestId::new(key) }
+        RequestId { identity: Identity::Key, ..RequestId::new(key) }
     }
 
-    pub(crate) fn generated() -> RequestId {
-        RequestId { origin: Origin::Generated, ..RequestId::new("") }
+    /// Creates an ID without a text.
+    pub(crate) fn without_text(identity: Identity) -> RequestId {
+        RequestId { identity, ..RequestId::new("") }
     }
 
     /// Sets the time for which the answer is kept, from 10 seconds to 24 hours. A call's deadline is at most half of it.
@@ -138,12 +125,12 @@ impl RequestId {
     /// not charged if it arrives late. An error has [`may_have_charged`](crate::Error::may_have_charged), unless the
     /// cluster has found no grant under the ID.
     pub fn retry(self, is_retry: bool) -> Self {
-        RequestId { earlier: if is_retry { Earlier::Call } else { Earlier::None }, ..self }
+        RequestId { is_retry, ..self }
     }
 
     /// Sets whether a denial is stored even without [`retry`](Self::retry). Use it behind a proxy that resends calls.
     pub fn keep_denial(self, keeps_denial: bool) -> Self {
-        RequestId { keeps_denial: Some(keeps_denial), ..self }
+        RequestId { keeps_denial, ..self }
     }
 
     /// Decides the call anew, again only once, if its stored grant has been refunded in full. By default a repeat gets that
@@ -156,7 +143,7 @@ impl RequestId {
     /// back what another request was served on. Not part of the stable API.
     #[doc(hidden)]
     pub fn for_middleware(self) -> Self {
-        RequestId { caller: CallerKind::Middleware, ..self.charge_if_refunded() }
+        self.charge_if_refunded().supplied_by(Identity::Middleware)
     }
 
     /// Returns the ID for a gateway, which forwards its caller's `attempt`, if any. Not part of the stable API.
@@ -165,18 +152,12 @@ impl RequestId {
         let attempt = attempt.map(|ForwardedAttempt { number, after_refund, after_denial, after_lapsed_denial }| {
             v1::Attempt { number, moves_on: true, after_refund, after_denial, after_lapsed_denial }
         });
-        RequestId { caller: CallerKind::Gateway, attempt, ..self }
+        self.supplied_by(Identity::Gateway(attempt))
     }
 
-    /// Gives the call its attempt `number`.
-    pub(crate) fn number(&mut self, number: u64) {
-        self.attempt = Some(v1::Attempt {
-            number,
-            moves_on: self.caller != CallerKind::Gateway,
-            after_refund: self.charges_if_refunded,
-            after_denial: self.skips_denials,
-            after_lapsed_denial: self.caller == CallerKind::Middleware,
-        });
+    /// Gives a request ID this `identity`. An idempotency key stays one.
+    fn supplied_by(self, identity: Identity) -> Self {
+        if self.identity == Identity::Key { self } else { RequestId { identity, ..self } }
     }
 
     /// Returns the ID for a call that waits up to `wait`. Its first denial must be kept as long as its eventual grant.
@@ -188,7 +169,8 @@ impl RequestId {
 
     /// Returns the message for an attempt under `text`. With `retry`, the cluster stores a denial.
     pub(crate) fn to_wire(&self, text: &str, retry: bool) -> v1::RequestId {
-        v1::RequestId { id: text.to_owned(), ttl_us: self.ttl.map(micros), retry, attempt: self.attempt }
+        let attempt = self.identity.forwarded_attempt();
+        v1::RequestId { id: text.to_owned(), ttl_us: self.ttl.map(micros), retry, attempt }
     }
 
     /// Returns the ID to send for text that a visitor has chosen, or `None` if that is empty. Different texts get different

@@ -25,7 +25,7 @@ use crate::time::to_micros;
 use crate::types::charge::Charge;
 use crate::types::check_spec::CheckSpec;
 use crate::types::decision::{Decision, LimitDecision};
-use crate::types::request::{Earlier, Origin, RequestId};
+use crate::types::request::RequestId;
 
 /// A call that waits until its limits allow the request. Created by [`Client::acquire`](crate::Client::acquire) and
 /// [`Client::acquire_all`](crate::Client::acquire_all); it does nothing until it is awaited.
@@ -188,7 +188,7 @@ impl<'a> Acquire<'a> {
     }
 
     async fn wait(&mut self, mut place: Place<'_>, until: Instant) -> Result<(Decision, Stopwatch), Error> {
-        let is_retry = self.request.as_ref().is_some_and(|id| id.earlier == Earlier::Call);
+        let is_retry = self.request.as_ref().is_some_and(|id| id.is_retry);
         let dispatcher = self.dispatcher;
         let mut polls = 0;
         let mut has_waited = false;
@@ -280,7 +280,7 @@ impl<'a> Acquire<'a> {
     }
 
     fn has_callers_id(&self) -> bool {
-        self.request.as_ref().is_some_and(|id| id.origin != Origin::Generated)
+        self.request.as_ref().is_some_and(|id| !id.identity.is_generated())
     }
 }
 

@@ -9,13 +9,14 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use tokio::time::Instant;
 
-use super::life_cycle::{Cleanup, Ending, Event};
+use super::life_cycle::{Ending, Event};
+use super::terms::Terms;
 use super::{Call, Request, to_wire};
 use crate::dispatch::{Dispatcher, response_timeout};
 use crate::local::fallback::{Fallback, FallbackOptions};
 use crate::telemetry::observe;
 use crate::time::to_duration;
-use crate::types::request::{CallerKind, Origin, RequestId};
+use crate::types::request::RequestId;
 use crate::{CheckSpec, Decision, Error, caps};
 
 impl Dispatcher {
@@ -45,8 +46,9 @@ impl Dispatcher {
                 (check, None) => Call::Check(check),
                 (check, Some(ttl)) => Call::reservation(check, Some(to_duration(ttl))),
             };
-            let cleanup = self.number_attempt(&mut request.id, spec.late.is_some());
-            Ok(request.run(&mut spec, deadline, cleanup).await?.decision)
+            let terms = Terms::of(&request.id, spec.late.is_some());
+            self.number_attempt(request, terms);
+            Ok(request.run(&mut spec, terms, deadline).await?.decision)
         };
         let result = result.await.map_err(|error| request.life.earlier().cover(error));
         if obeys_breaker && result.as_ref().is_err_and(|error| error.kind().is_unavailable()) {
@@ -63,7 +65,7 @@ impl Dispatcher {
             Err(error) => Ending::Failed { may_have_charged: error.may_have_charged() },
         };
         if quorate_core::planted!(RefusedCallSentLater) && spec.late.is_some() && result.is_err() {
-            let id = RequestId { attempt: None, ..request.id.clone() }.retry(true);
+            let id = RequestId::new(&*request.text).retry(true);
             let copy = Request::new(self.unary(Some(caps::GIVE_UP_TIMEOUT)), id);
             self.background_refunds.spawn(copy.check(request.call.clone(), CheckSpec::default()).map(drop).boxed());
         }
@@ -94,31 +96,20 @@ impl Dispatcher {
         }
     }
 
-    /// Gives the call a number if it may give up or move on; any other pins its charge, which takes no memory. The caller has
-    /// asked to refund a late grant if `is_wanted`.
-    fn number_attempt(&self, id: &mut RequestId, is_wanted: bool) -> Cleanup {
-        let refunds_if_late = is_wanted || id.origin == Origin::Generated;
-        if id.origin == Origin::IdempotencyKey {
-            return Cleanup::Never;
-        }
-        // Only a number's creator gives it up.
-        if id.caller == CallerKind::Gateway && id.attempt.is_some() {
-            return Cleanup::Never;
-        }
-        if quorate_core::planted!(AttemptsShareNumber)
-            && id.attempt.is_none()
-            && id.origin == Origin::Caller
-            && refunds_if_late
-        {
-            id.number(id.text.bytes().fold(1, |hash: u64, byte| hash.wrapping_mul(31).wrapping_add(byte.into())));
-        }
-        if id.attempt.is_none() && (refunds_if_late || id.charges_if_refunded || id.skips_denials) {
-            id.number(self.attempt_numbers.lock().unwrap_or_else(PoisonError::into_inner).seed());
-        }
-        match refunds_if_late {
-            true => Cleanup::LateGrants,
-            false if id.skips_denials => Cleanup::Rollback,
-            false => Cleanup::Never,
+    /// Gives the call its attempt number, if its `terms` need one. All attempts of a waiting call share it.
+    fn number_attempt(&self, request: &mut Request, terms: Terms) {
+        let id = &request.id;
+        let number = || {
+            if quorate_core::planted!(AttemptsShareNumber)
+                && id.identity.is_supplied_id()
+                && terms.gives_up_late_grants()
+            {
+                return id.text.bytes().fold(1, |hash: u64, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
+            }
+            self.attempt_numbers.lock().unwrap_or_else(PoisonError::into_inner).seed()
+        };
+        if request.attempt.is_none() {
+            request.attempt = terms.own_attempt(id, number);
         }
     }
 }

@@ -7,11 +7,11 @@ use quorate_core::key::route;
 use quorate_proto::v1;
 use tokio::time::Instant;
 
+use super::life_cycle::Earlier;
 use super::{Call, Request};
 use crate::dispatch::{Dispatcher, into_decision};
 use crate::queue::outcome::Failure;
 use crate::queue::reply::ReplySlot;
-use crate::types::request::{Earlier, Origin};
 use crate::types::results::Checked;
 use crate::{CheckSpec, Decision, Error, Limit};
 
@@ -19,7 +19,7 @@ impl Request {
     /// Returns the client that prechecks the call, and the caller's deadline. A node cannot precheck a call with a generated
     /// ID, because only its sender knows that it is no repeat.
     fn prechecker(&self) -> Option<(&Arc<Dispatcher>, Instant)> {
-        let is_new = self.id.origin == Origin::Generated && self.life.earlier() != Earlier::Call;
+        let is_new = self.id.identity.is_generated() && self.life.earlier() != Earlier::Call;
         let dispatcher = self.unary.dispatcher.as_ref().filter(|_| is_new && self.call.limits().len() > 1)?;
         Some((dispatcher, self.deadline))
     }

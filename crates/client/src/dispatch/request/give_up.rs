@@ -14,19 +14,18 @@ use super::{Call, Request};
 use crate::Error;
 use crate::dispatch::Dispatcher;
 use crate::types::charge::StoredCharge;
-use crate::types::request::Origin;
 
 impl Request {
     /// Returns the call's hold on the grant of the caller's ID, if it has a number.
     pub(crate) fn hold(&self) -> Option<StoredCharge> {
-        (self.id.attempt.is_some() && self.id.origin == Origin::Caller).then(|| self.hold_on(self.call.clone()))
+        (self.attempt.is_some() && self.id.identity.is_supplied_id()).then(|| self.hold_on(self.call.clone()))
     }
 
     pub(super) fn hold_on(&self, call: Call) -> StoredCharge {
-        if quorate_core::planted!(GiveUpNamesFirstId) && self.id.origin == Origin::Caller {
-            return call.into_hold(self.id.to_wire(&self.id.text, false));
+        if quorate_core::planted!(GiveUpNamesFirstId) && self.id.identity.is_supplied_id() {
+            return call.into_hold(self.to_wire(&self.id.text, false));
         }
-        call.into_hold(self.id.to_wire(&self.text, false))
+        call.into_hold(self.to_wire(&self.text, false))
     }
 
     /// Handles an `event` after which nothing is sent but a give-up.

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!            Start         Skipped          Skipped, Failure
-//!  Idle ───────► Precheck ───────► Frame ───────────────────► Unary ◄─┐ Failure that another
-//!   ▲               │                │                          │  └──┘ name avoids
+//!  Idle ───────► Precheck ───────► Frame ───────────────────► Unary ◄─┐ Failure that other
+//!   ▲               │                │                          │  └──┘ terms avoid
 //!   └───────────────┴────────────────┴──── Grant, Denial, Failure: return, fail, or move on and start again
 //! ```
 //!
@@ -11,68 +11,44 @@
 //!
 //! Invariants:
 //! - A call that fails without `may_have_charged` holds nothing.
-//! - Under [`Cleanup::LateGrants`], each possible charge ends as served or given up.
+//! - If a call [gives up late grants](Terms::gives_up_late_grants), each possible charge ends as served or given up.
 
-use crate::types::request::Earlier;
+use super::terms::Terms;
 use crate::{Error, ErrorKind};
 
 /// The ways to an answer, in the order in which a call tries them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Path {
-    #[default]
     Precheck,
     Frame,
     Unary,
 }
 
-/// The name by which the cluster recognizes the repeats of a call.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Name {
-    /// An idempotency key, or no name at all.
-    #[default]
-    Key,
-    /// The caller's request ID.
-    Supplied,
-    Generated,
-    /// A generated ID whose denial is stored while there is memory for it, because a proxy may deliver a copy later.
-    GeneratedWithDenial,
+/// What may have reached the cluster under an ID before the next attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Earlier {
+    None,
+    /// Another call, which may have reached the ID's successors too.
+    Call,
+    /// Something has, because a frame was refused as a repeat. The attempt may then hold the grant.
+    Record,
+    /// This call's frame, which has failed with this kind of error.
+    Frame(ErrorKind),
 }
 
-impl Name {
-    fn is_generated(self) -> bool {
-        matches!(self, Name::Generated | Name::GeneratedWithDenial)
+impl Earlier {
+    /// Returns the `error` of an attempt as that of the whole call.
+    pub(super) fn cover(self, error: Error) -> Error {
+        match self {
+            Earlier::None => error,
+            Earlier::Call | Earlier::Record => error.after_earlier_attempt(),
+            Earlier::Frame(kind) if error.kind().is_unavailable() => {
+                let advice = "it may have been executed; repeat it with the same request ID as a retry";
+                Error::new(kind, format!("no node completed the call in time; {advice}")).charged(true)
+            }
+            Earlier::Frame(_) => error.charged(true),
+        }
     }
-}
-
-/// The charges that a call gives up.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Cleanup {
-    /// None. A charge stays for the repeat.
-    #[default]
-    Never,
-    /// Only the parts of its last denial that are not rolled back, when the call is dropped.
-    Rollback,
-    /// All that the caller is not served on.
-    LateGrants,
-}
-
-/// The stored answers from which a call moves on to its ID's successor.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct MovesOn {
-    pub(super) if_superseded: bool,
-    /// Under an idempotency key, only the client can tell this and the next.
-    pub(super) after_refund: bool,
-    pub(super) after_denial: bool,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Terms {
-    pub(super) name: Name,
-    pub(super) first: Path,
-    /// Whether the call has an attempt number, with which it holds a grant.
-    pub(super) is_numbered: bool,
-    pub(super) cleanup: Cleanup,
-    pub(super) moves_on: MovesOn,
 }
 
 /// What the caller gets.
@@ -136,12 +112,13 @@ pub(super) struct LifeCycle {
 }
 
 impl LifeCycle {
-    pub(super) fn new(earlier: Earlier) -> LifeCycle {
-        LifeCycle { terms: Terms::default(), path: None, earlier, hold: Hold::None }
+    pub(super) fn new(is_retry: bool) -> LifeCycle {
+        let earlier = if is_retry { Earlier::Call } else { Earlier::None };
+        LifeCycle { terms: Terms::Unnamed, path: None, earlier, hold: Hold::None }
     }
 
-    pub(super) fn name(&self) -> Name {
-        self.terms.name
+    pub(super) fn terms(&self) -> Terms {
+        self.terms
     }
 
     pub(super) fn earlier(&self) -> Earlier {
@@ -150,32 +127,27 @@ impl LifeCycle {
 
     /// Returns whether the next attempt must have its denial stored, so that another one is not charged if it arrives late.
     pub(super) fn stores_denial(&self) -> bool {
-        matches!(self.earlier, Earlier::Call | Earlier::Frame(_)) || self.terms.name == Name::GeneratedWithDenial
+        matches!(self.earlier, Earlier::Call | Earlier::Frame(_)) || self.terms == Terms::Provisional
     }
 
     pub(super) fn on(&mut self, event: Event) -> Action {
-        let Terms { is_numbered, cleanup, moves_on, .. } = self.terms;
+        let (is_numbered, skips) = (self.terms.is_numbered(), self.terms.skips());
         let is_awaited = !matches!(event, Event::Start(_) | Event::Finish(_));
         debug_assert!(matches!(event, Event::Drop) || is_awaited == self.path.is_some(), "{event:?} in {self:?}");
         match event {
             Event::Start(terms) => {
-                debug_assert!(terms.is_numbered || terms.cleanup == Cleanup::Never, "a give-up needs a number");
-                debug_assert!(
-                    self.hold != Hold::Possible || !terms.name.is_generated(),
-                    "a second name may charge again"
-                );
                 self.terms = terms;
                 self.set_unless_rollback(Hold::Possible);
                 // Neither a precheck nor a frame finds the grant of an earlier call.
-                self.send(if self.earlier == Earlier::Call { Path::Unary } else { terms.first })
+                self.send(if self.earlier == Earlier::Call { Path::Unary } else { Path::Precheck })
             }
             Event::Skipped if self.path == Some(Path::Precheck) => self.send(Path::Frame),
             Event::Skipped => self.send(Path::Unary),
-            Event::Grant { is_refunded_in_full: true } if moves_on.after_refund => self.end(Hold::None, Action::MoveOn),
+            Event::Grant { is_refunded_in_full: true } if skips.refunds => self.end(Hold::None, Action::MoveOn),
             Event::Grant { .. } => self.end(Hold::Kept, Action::Return),
             // The node knows when the rollback is complete. A client could wait in vain for a part that a split has divided.
             Event::Denial { may_lack_rollback: true, .. } if is_numbered => self.end(Hold::Rollback, Action::Return),
-            Event::Denial { is_replayed: true, .. } if moves_on.after_denial => self.end(Hold::None, Action::MoveOn),
+            Event::Denial { is_replayed: true, .. } if skips.denials => self.end(Hold::None, Action::MoveOn),
             Event::Denial { .. } => self.end(Hold::None, Action::Return),
             Event::Failure(error) if self.path == Some(Path::Frame) => {
                 if error.may_have_charged() {
@@ -189,7 +161,7 @@ impl LifeCycle {
             Event::Finish(ending) => match (self.hold, ending) {
                 // A request that a fallback serves keeps whatever the cluster still charges.
                 (Hold::Possible, Ending::Served) => self.end(Hold::Kept, Action::Nothing),
-                (Hold::Possible | Hold::Rollback, _) if cleanup == Cleanup::LateGrants => {
+                (Hold::Possible | Hold::Rollback, _) if self.terms.gives_up_late_grants() => {
                     self.end(Hold::None, Action::GiveUp)
                 }
                 (Hold::Possible, _) => {
@@ -199,31 +171,30 @@ impl LifeCycle {
                 }
                 _ => Action::Nothing,
             },
-            Event::Drop => match (self.hold, cleanup) {
-                (Hold::Possible | Hold::Rollback, Cleanup::LateGrants) | (Hold::Rollback, Cleanup::Rollback) => {
-                    self.end(Hold::None, Action::GiveUp)
-                }
+            Event::Drop => match self.hold {
+                Hold::Possible if self.terms.gives_up_late_grants() => self.end(Hold::None, Action::GiveUp),
+                Hold::Rollback if self.terms.gives_up_rollback() => self.end(Hold::None, Action::GiveUp),
                 _ => Action::Nothing,
             },
         }
     }
 
     fn on_unary_failure(&mut self, error: Error) -> Action {
-        let may_rename = !error.may_have_charged() && !matches!(self.earlier, Earlier::Frame(_));
-        match (self.terms.name, error.kind()) {
+        let is_only_attempt = !error.may_have_charged() && !matches!(self.earlier, Earlier::Frame(_) | Earlier::Call);
+        match (self.terms, error.kind()) {
             // The quota of stored denials may be full. This error is not stored either, so it is no safer than a denial
             // without a record.
-            (Name::GeneratedWithDenial, ErrorKind::IdempotencyFull) if may_rename && self.earlier != Earlier::Call => {
-                self.terms.name = Name::Generated;
+            (Terms::Provisional, ErrorKind::IdempotencyFull) if is_only_attempt => {
+                self.terms = Terms::Pinned;
                 return self.send(Path::Unary);
             }
-            (_, ErrorKind::Superseded) if self.terms.moves_on.if_superseded => {
+            (_, ErrorKind::Superseded) if self.terms.moves_on_if_superseded() => {
                 return self.end(Hold::None, Action::MoveOn);
             }
             _ => {}
         }
         if quorate_core::planted!(LostFrameNotGivenUp)
-            && self.terms.cleanup == Cleanup::LateGrants
+            && self.terms.gives_up_late_grants()
             && matches!(self.earlier, Earlier::Frame(_))
             && !error.may_have_charged()
         {

@@ -1,6 +1,6 @@
 //! Runs the calls that charge under a request ID or an idempotency key.
 //!
-//! A [`Request`] performs the actions of its `life_cycle`, which makes all decisions. A frame serves the usual case: the first
+//! A [`Request`] performs the actions of its `life_cycle`, which makes all decisions by the call's `terms`. A frame serves the usual case: the first
 //! use of a check's ID, with keys that no split can divide. A unary call serves all others, and reaches the same record.
 //!
 //! - `call` has the messages, and `frame` the two paths that need none.
@@ -12,6 +12,7 @@ mod decide;
 mod frame;
 mod give_up;
 mod life_cycle;
+mod terms;
 
 use std::sync::Arc;
 
@@ -21,11 +22,12 @@ use tokio::time::Instant;
 
 pub(crate) use self::call::{Call, to_spec, to_wire};
 use self::frame::may_lack_rollback;
-use self::life_cycle::{Action, Cleanup, Event, LifeCycle, MovesOn, Name, Path, Terms};
+use self::life_cycle::{Action, Event, LifeCycle, Path};
+use self::terms::Terms;
 use super::unary::{Unary, validate_key};
 use crate::transport::unary::{Idempotency, random_key};
 use crate::types::charge::StoredCharge;
-use crate::types::request::{CallerKind, Ended, Origin, RequestId, successor};
+use crate::types::request::{Ended, Identity, RequestId, successor};
 use crate::types::results::{Adjusted, Checked};
 use crate::{CheckSpec, Error, Limit, caps};
 
@@ -36,6 +38,8 @@ pub(crate) struct Request {
     /// The text that is sent: the caller's, the successor that the call has reached, or a generated one.
     text: Arc<str>,
     successors: u32,
+    /// The number that the call holds its grant under, if its terms have one.
+    attempt: Option<v1::Attempt>,
     call: Call,
     life: LifeCycle,
     /// The time at which the call started under `text`, and its deadline.
@@ -45,21 +49,26 @@ pub(crate) struct Request {
 
 impl Request {
     pub(crate) fn new(unary: Unary, id: RequestId) -> Request {
-        let (text, life, now) = (Arc::clone(&id.text), LifeCycle::new(id.earlier), Instant::now());
-        Request { unary, id, text, successors: 0, call: Call::default(), life, started: now, deadline: now }
+        let (text, life, now) = (Arc::clone(&id.text), LifeCycle::new(id.is_retry), Instant::now());
+        let attempt = id.identity.forwarded_attempt();
+        Request { unary, id, text, successors: 0, attempt, call: Call::default(), life, started: now, deadline: now }
     }
 
     /// Sends `call`, which has the limits of `spec`, within the deadline of the unary call.
     pub(crate) async fn check(mut self, call: Call, mut spec: CheckSpec<'_>) -> Result<Checked, Error> {
         self.call = call;
-        self.run(&mut spec, self.started + self.unary.deadline, Cleanup::Never).await
+        self.run(&mut spec, Terms::of(&self.id, false), self.started + self.unary.deadline).await
     }
 
     pub(crate) async fn adjust(mut self, limit: Limit<'_>, units: i64) -> Result<Adjusted, Error> {
         let call = call::adjustment(&limit, units);
         let mut spec = CheckSpec::from(limit);
         spec.validate()?;
-        self.start(Path::Unary, self.started + self.unary.deadline, Cleanup::Never)?;
+        let mut action = self.start(Terms::of_adjustment(&self.id), self.started + self.unary.deadline)?;
+        // An adjustment has neither a precheck nor a frame.
+        while let Action::Send(Path::Precheck | Path::Frame) = action {
+            action = self.life.on(Event::Skipped);
+        }
         let result = loop {
             match self.send(|request, key| call::adjust_method(&call, request, key)).await {
                 Ok((response, replayed)) => break super::unary::adjusted(&response, replayed),
@@ -76,8 +85,8 @@ impl Request {
     }
 
     /// Returns the answer to the ID, or to the first of its successors that the caller accepts.
-    async fn run(&mut self, spec: &mut CheckSpec<'_>, until: Instant, cleanup: Cleanup) -> Result<Checked, Error> {
-        let mut action = self.start(Path::Precheck, until, cleanup)?;
+    async fn run(&mut self, spec: &mut CheckSpec<'_>, terms: Terms, until: Instant) -> Result<Checked, Error> {
+        let mut action = self.start(terms, until)?;
         loop {
             let result = match action {
                 Action::Send(Path::Precheck) => self.precheck(spec).await.map(Ok),
@@ -86,7 +95,7 @@ impl Request {
                 Action::Send(Path::Unary) => Some(Box::pin(self.send_unary()).await),
                 Action::MoveOn => {
                     self.move_on();
-                    action = self.start(Path::Precheck, until, cleanup)?;
+                    action = self.start(terms, until)?;
                     continue;
                 }
                 Action::Fail(error) => return Err(error),
@@ -104,45 +113,32 @@ impl Request {
     }
 
     /// Names the call, validates that name, and starts the life cycle under it.
-    fn start(&mut self, first: Path, until: Instant, cleanup: Cleanup) -> Result<Action, Error> {
-        let id = &self.id;
-        let is_numbered = id.attempt.is_some();
-        let name = match (id.origin, id.keeps_denial) {
-            (Origin::Caller, _) => Name::Supplied,
-            (Origin::Generated, None) => Name::GeneratedWithDenial,
-            (Origin::Generated, _) => Name::Generated,
-            _ => Name::Key,
-        };
-        match id.origin {
-            Origin::Generated => self.text = random_key()?.into(),
-            Origin::IdempotencyKey => validate_key(&id.text)?,
-            Origin::Caller | Origin::Unnamed => {}
+    fn start(&mut self, terms: Terms, until: Instant) -> Result<Action, Error> {
+        if self.id.identity.is_generated() {
+            self.text = random_key()?.into();
+        } else if self.id.identity == Identity::Key {
+            validate_key(&self.id.text)?;
         }
         self.started = Instant::now();
         self.unary.deadline = until.saturating_duration_since(self.started).min(caps::LIMITS_TIMEOUT_MAX);
         self.deadline = self.started + self.unary.deadline;
-        if name != Name::Key {
-            id.to_wire(&self.text, false).retention().map_err(|problem| Error::invalid(problem.to_string()))?;
+        if terms.has_request_id() {
+            self.to_wire(&self.text, false).retention().map_err(|problem| Error::invalid(problem.to_string()))?;
             // A resend after the record has expired would be charged again.
-            self.deadline = id.ttl.map_or(self.deadline, |ttl| self.deadline.min(self.started + ttl / 2));
+            self.deadline = self.id.ttl.map_or(self.deadline, |ttl| self.deadline.min(self.started + ttl / 2));
         }
-        let moves_on = MovesOn {
-            if_superseded: is_numbered && id.caller != CallerKind::Gateway,
-            after_refund: id.charges_if_refunded,
-            after_denial: id.skips_denials,
-        };
-        Ok(self.life.on(Event::Start(Terms { name, first, is_numbered, cleanup, moves_on })))
+        Ok(self.life.on(Event::Start(terms)))
     }
 
     fn move_on(&mut self) {
         if quorate_core::planted!(SuccessorPerAttempt)
-            && let Some(attempt) = &self.id.attempt
+            && let Some(attempt) = &self.attempt
         {
             self.text = format!("{}:{}", self.text, attempt.number).into();
         }
         self.text = successor(&self.text);
         self.successors += 1;
-        if let Some(attempt) = &mut self.id.attempt {
+        if let Some(attempt) = &mut self.attempt {
             // Each repeat visits all predecessors, so a customer who never stops asking must not add to them forever.
             attempt.after_lapsed_denial &= self.successors < caps::LAPSED_DENIALS;
         }
@@ -164,11 +160,11 @@ impl Request {
         if !checked.decision.allowed {
             return checked;
         }
-        let is_middleware = self.id.caller == CallerKind::Middleware;
+        let is_middleware = self.id.identity == Identity::Middleware;
         // A waiting call may still have to give up.
         let call = if self.id.skips_denials { self.call.clone() } else { std::mem::take(&mut self.call) };
         let stored = match (call, &checked.refund, self.wire_id()) {
-            (call, ..) if is_middleware && self.id.attempt.is_some() => self.hold_on(call),
+            (call, ..) if is_middleware && self.attempt.is_some() => self.hold_on(call),
             (_, Some(handle), _) => StoredCharge::Handle(handle.clone()),
             (Call::Check(call), None, request @ Some(_)) => {
                 StoredCharge::Check(v1::CheckWithId { request, call: Some(call) })
@@ -182,8 +178,13 @@ impl Request {
 
     /// Returns the request ID of the next attempt, unless the call has a key instead.
     fn wire_id(&self) -> Option<v1::RequestId> {
-        let retry = self.life.stores_denial() || self.id.keeps_denial == Some(true);
-        (self.life.name() != Name::Key).then(|| self.id.to_wire(&self.text, retry))
+        let retry = self.life.stores_denial() || self.id.keeps_denial;
+        self.life.terms().has_request_id().then(|| self.to_wire(&self.text, retry))
+    }
+
+    /// Returns the message for this call's attempt under `text`. With `retry`, the cluster stores a denial.
+    fn to_wire(&self, text: &str, retry: bool) -> v1::RequestId {
+        v1::RequestId { attempt: self.attempt, ..self.id.to_wire(text, retry) }
     }
 
     async fn send_unary(&mut self) -> Result<Checked, Error> {
@@ -206,7 +207,7 @@ impl Request {
     ) -> Result<(A, bool), Error> {
         let request = self.wire_id();
         let key = if request.is_some() { String::new() } else { self.text.to_string() };
-        let is_named = self.id.origin != Origin::Unnamed;
+        let is_named = self.life.terms() != Terms::Unnamed;
         let idempotency = if is_named { Idempotency::Idempotent } else { Idempotency::NonIdempotent };
         let timeout = self.deadline.saturating_duration_since(Instant::now());
         self.unary.call_with(idempotency, timeout, Some(method(request, key))).await

@@ -1,6 +1,7 @@
 //! Tries every sequence of events against a model of what the cluster may have charged.
 
 use super::*;
+use crate::dispatch::request::terms::Skips;
 
 /// The number of events that follow the first `Start`. Each sequence also ends with `Drop` after each of them.
 const DEPTH: usize = 6;
@@ -85,7 +86,7 @@ impl Model {
                 let is_spent = match event {
                     Event::Grant { is_refunded_in_full } => is_refunded_in_full,
                     Event::Denial { is_replayed, .. } => {
-                        is_replayed && !(self.lacks_rollback && self.terms.is_numbered)
+                        is_replayed && !(self.lacks_rollback && self.terms.is_numbered())
                     }
                     Event::Failure(error) => error.kind() == ErrorKind::Superseded,
                     _ => false,
@@ -105,14 +106,14 @@ impl Model {
             }
             (Action::Nothing, Event::Finish(Ending::Served)) => Step::Served,
             (Action::Nothing, Event::Finish(_)) => {
-                let must_give_up = self.terms.cleanup == Cleanup::LateGrants && self.may_be_charged();
+                let must_give_up = self.terms.gives_up_late_grants() && self.may_be_charged();
                 assert!(!must_give_up, "a request that was not served may be billed: {self:?}");
                 // A generated name differs each time, so such a call ends with an error that may have charged.
-                let is_last = self.terms.name.is_generated() && self.step == Step::Failed { may_have_charged: true };
+                let is_last = self.terms == Terms::Provisional && self.step == Step::Failed { may_have_charged: true };
                 if is_last { Step::Ended } else { Step::Idle }
             }
             (Action::GiveUp, Event::Finish(Ending::Denied | Ending::Failed { .. })) => {
-                assert_eq!(self.terms.cleanup, Cleanup::LateGrants, "{self:?}");
+                assert!(self.terms.gives_up_late_grants(), "{self:?}");
                 (self.has_lost_attempt, self.lacks_rollback) = (false, false);
                 Step::Idle
             }
@@ -123,11 +124,11 @@ impl Model {
     fn assert_drop_is_safe(&self) {
         let is_given_up = matches!(self.life.clone().on(Event::Drop), Action::GiveUp);
         let is_served = matches!(self.step, Step::Served | Step::Answered(Ending::Served));
-        match self.terms.cleanup {
-            Cleanup::Never => assert!(!is_given_up, "the repeat has lost its charge: {self:?}"),
-            Cleanup::Rollback => assert_eq!(is_given_up, self.lacks_rollback, "{self:?}"),
-            Cleanup::LateGrants if is_served => assert!(!is_given_up, "a served request is free: {self:?}"),
-            Cleanup::LateGrants => assert!(is_given_up || !self.may_be_charged(), "a charge is left: {self:?}"),
+        match (self.terms.gives_up_late_grants(), self.terms.gives_up_rollback()) {
+            (false, false) => assert!(!is_given_up, "the repeat has lost its charge: {self:?}"),
+            (false, true) => assert_eq!(is_given_up, self.lacks_rollback, "{self:?}"),
+            (true, _) if is_served => assert!(!is_given_up, "a served request is free: {self:?}"),
+            (true, _) => assert!(is_given_up || !self.may_be_charged(), "a charge is left: {self:?}"),
         }
     }
 
@@ -149,17 +150,11 @@ impl Model {
 }
 
 fn all_terms() -> Vec<Terms> {
-    let mut all = Vec::new();
-    let cleanups =
-        [(false, Cleanup::Never), (true, Cleanup::Never), (true, Cleanup::Rollback), (true, Cleanup::LateGrants)];
-    for name in [Name::Key, Name::Supplied, Name::Generated, Name::GeneratedWithDenial] {
-        for (is_numbered, cleanup) in cleanups {
-            for bits in 0..8 {
-                let moves_on =
-                    MovesOn { if_superseded: bits & 1 != 0, after_refund: bits & 2 != 0, after_denial: bits & 4 != 0 };
-                all.push(Terms { name, first: Path::Precheck, is_numbered, cleanup, moves_on });
-            }
-        }
+    let mut all = vec![Terms::Unnamed, Terms::Pinned, Terms::Provisional, Terms::Forwarded, Terms::Delegated];
+    for (refunds, denials) in [(false, false), (false, true), (true, false), (true, true)] {
+        let skips = Skips { refunds, denials };
+        all.push(Terms::Keyed(skips));
+        all.extend([false, true].map(|refunds_late| Terms::Held { skips, refunds_late }));
     }
     all
 }
@@ -167,8 +162,8 @@ fn all_terms() -> Vec<Terms> {
 #[test]
 fn each_possible_charge_ends_as_served_or_given_up() {
     for terms in all_terms() {
-        for earlier in [Earlier::None, Earlier::Call] {
-            let life = LifeCycle::new(earlier);
+        for is_retry in [false, true] {
+            let life = LifeCycle::new(is_retry);
             let model = Model {
                 life,
                 terms,
