@@ -48,7 +48,8 @@ impl Dispatcher {
             };
             let terms = Terms::of(&request.id, spec.late.is_some());
             self.number_attempt(request, terms);
-            Ok(request.run(&mut spec, terms, deadline).await?.decision)
+            let checked = request.run(&mut spec, terms, deadline).await?;
+            Ok(request.with_charge(checked).decision)
         };
         let result = result.await.map_err(|error| request.life.earlier().cover(error));
         if obeys_breaker && result.as_ref().is_err_and(|error| error.kind().is_unavailable()) {

@@ -47,6 +47,56 @@ pub(crate) struct Request {
     deadline: Instant,
 }
 
+/// The part of a call that differs between a check and an adjustment.
+trait Exchange {
+    type Answer;
+
+    /// Makes one attempt of `request` on `path`. Returns `None` if that path does not suit the call.
+    async fn send(&mut self, request: &mut Request, path: Path) -> Option<Result<Self::Answer, Error>>;
+
+    /// Returns the meaning of `answer` for the life cycle.
+    fn event(request: &Request, answer: &Self::Answer) -> Event;
+}
+
+impl Exchange for CheckSpec<'_> {
+    type Answer = Checked;
+
+    async fn send(&mut self, request: &mut Request, path: Path) -> Option<Result<Checked, Error>> {
+        match path {
+            Path::Precheck => request.precheck(self).await.map(Ok),
+            Path::Frame => request.send_frame(self).await,
+            // Boxed, so that a check in a frame keeps a small future.
+            Path::Unary => Some(Box::pin(request.send_unary()).await),
+        }
+    }
+
+    fn event(request: &Request, Checked { decision, .. }: &Checked) -> Event {
+        if decision.allowed {
+            let is_refunded_in_full = decision.ended.as_ref().is_some_and(Ended::is_refunded_in_full);
+            return Event::Grant { is_refunded_in_full };
+        }
+        request.remember_denials(decision);
+        let may_lack_rollback = may_lack_rollback(request.call.limits(), decision);
+        Event::Denial { is_replayed: decision.replayed, may_lack_rollback }
+    }
+}
+
+impl Exchange for v1::LimitsAdjustRequest {
+    type Answer = Adjusted;
+
+    async fn send(&mut self, request: &mut Request, path: Path) -> Option<Result<Adjusted, Error>> {
+        if path != Path::Unary {
+            return None;
+        }
+        let result = request.send(|id, key| call::adjust_method(self, id, key)).await;
+        Some(result.and_then(|(response, replayed)| super::unary::adjusted(&response, replayed)))
+    }
+
+    fn event(_: &Request, _: &Adjusted) -> Event {
+        Event::Grant { is_refunded_in_full: false }
+    }
+}
+
 impl Request {
     pub(crate) fn new(unary: Unary, id: RequestId) -> Request {
         let (text, life, now) = (Arc::clone(&id.text), LifeCycle::new(id.is_retry), Instant::now());
@@ -57,27 +107,15 @@ impl Request {
     /// Sends `call`, which has the limits of `spec`, within the deadline of the unary call.
     pub(crate) async fn check(mut self, call: Call, mut spec: CheckSpec<'_>) -> Result<Checked, Error> {
         self.call = call;
-        self.run(&mut spec, Terms::of(&self.id, false), self.started + self.unary.deadline).await
+        let checked = self.run(&mut spec, Terms::of(&self.id, false), self.started + self.unary.deadline).await?;
+        Ok(self.with_charge(checked))
     }
 
     pub(crate) async fn adjust(mut self, limit: Limit<'_>, units: i64) -> Result<Adjusted, Error> {
-        let call = call::adjustment(&limit, units);
+        let mut call = call::adjustment(&limit, units);
         let mut spec = CheckSpec::from(limit);
         spec.validate()?;
-        let mut action = self.start(Terms::of_adjustment(&self.id), self.started + self.unary.deadline)?;
-        // An adjustment has neither a precheck nor a frame.
-        while let Action::Send(Path::Precheck | Path::Frame) = action {
-            action = self.life.on(Event::Skipped);
-        }
-        let result = loop {
-            match self.send(|request, key| call::adjust_method(&call, request, key)).await {
-                Ok((response, replayed)) => break super::unary::adjusted(&response, replayed),
-                Err(error) => match self.life.on(Event::Failure(error)) {
-                    Action::Fail(error) => break Err(error),
-                    action => debug_assert!(matches!(action, Action::Send(Path::Unary)), "{action:?}"),
-                },
-            }
-        };
+        let result = self.run(&mut call, Terms::of_adjustment(&self.id), self.started + self.unary.deadline).await;
         if let Some(dispatcher) = &self.unary.dispatcher {
             dispatcher.end_leases(&spec);
         }
@@ -85,14 +123,11 @@ impl Request {
     }
 
     /// Returns the answer to the ID, or to the first of its successors that the caller accepts.
-    async fn run(&mut self, spec: &mut CheckSpec<'_>, terms: Terms, until: Instant) -> Result<Checked, Error> {
+    async fn run<E: Exchange>(&mut self, exchange: &mut E, terms: Terms, until: Instant) -> Result<E::Answer, Error> {
         let mut action = self.start(terms, until)?;
         loop {
             let result = match action {
-                Action::Send(Path::Precheck) => self.precheck(spec).await.map(Ok),
-                Action::Send(Path::Frame) => self.send_frame(spec).await,
-                // Boxed, so that a check in a frame keeps a small future.
-                Action::Send(Path::Unary) => Some(Box::pin(self.send_unary()).await),
+                Action::Send(path) => exchange.send(self, path).await,
                 Action::MoveOn => {
                     self.move_on();
                     action = self.start(terms, until)?;
@@ -104,8 +139,8 @@ impl Request {
             action = match result {
                 None => self.life.on(Event::Skipped),
                 Some(Err(error)) => self.life.on(Event::Failure(error)),
-                Some(Ok(checked)) => match self.life.on(self.answer(&checked)) {
-                    Action::Return => return Ok(self.with_charge(checked)),
+                Some(Ok(answer)) => match self.life.on(E::event(self, &answer)) {
+                    Action::Return => return Ok(answer),
                     action => action,
                 },
             };
@@ -142,17 +177,6 @@ impl Request {
             // Each repeat visits all predecessors, so a customer who never stops asking must not add to them forever.
             attempt.after_lapsed_denial &= self.successors < caps::LAPSED_DENIALS;
         }
-    }
-
-    fn answer(&self, Checked { decision, .. }: &Checked) -> Event {
-        if decision.allowed {
-            return Event::Grant {
-                is_refunded_in_full: decision.ended.as_ref().is_some_and(Ended::is_refunded_in_full),
-            };
-        }
-        self.remember_denials(decision);
-        let may_lack_rollback = may_lack_rollback(self.call.limits(), decision);
-        Event::Denial { is_replayed: decision.replayed, may_lack_rollback }
     }
 
     /// Gives a grant the means to correct its charge.
