@@ -34,14 +34,12 @@
 //! # Ok::<(), quorate_backup::BackupError>(())
 //! ```
 
-mod compat;
 mod file;
 mod format;
 mod header;
 mod read;
 mod write;
 
-pub use compat::*;
 pub use file::AtomicFile;
 pub use header::{Group, Head};
 pub use read::{BackupError, GroupReader, Item, ReadPosition, Reader};

@@ -180,16 +180,3 @@ const _: () = assert!(COMMANDS_PER_FRAME * (3 + LIMITS_PER_CHECK) <= MESSAGE_PAR
 const _: () = assert!(EXACT_UNITS < 1 << 42 && SPAN_MAX_US < 1 << 45 && UNITS <= EXACT_UNITS);
 const _: () = assert!(COMMANDS_PER_FRAME <= COMMANDS_PER_BATCH && COMMANDS_PER_BATCH <= COMMANDS_PER_DECODED_BATCH);
 const _: () = assert!(SPAN_MIN_US > 0 && SPAN_MAX_US < LONGEST_US);
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `COMMANDS_PER_DECODED_BATCH`")]
-pub use self::COMMANDS_PER_DECODED_BATCH as COMMANDS_READ;
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `REPLICA_COUNTS_TEXT`")]
-pub use self::REPLICA_COUNTS_TEXT as REPLICA_COUNTS_TOLD;
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `REPORTED_ERRORS`")]
-pub use self::REPORTED_ERRORS as MISTAKES_TOLD;

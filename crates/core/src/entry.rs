@@ -11,7 +11,7 @@
 use crate::command::CommandList;
 use crate::ids::{PolicyId, ShardId};
 use crate::lag::TimeLag;
-use crate::policy::amendment::PolicyChange;
+use crate::policy::PolicyChange;
 use crate::units::Stamp;
 use crate::version::ShardVersion;
 
@@ -102,7 +102,7 @@ pub enum ShardEntry {
         /// The time of the charge. The leader chooses one that is later than every early grant.
         stamp: Stamp,
     },
-    /// Like [`OpenEscrow`](Self::OpenEscrow), for some policies only. Needs [`ShardVersion::SHARES`].
+    /// Like [`OpenEscrow`](Self::OpenEscrow), for some policies only. Needs version 4.
     OpenEscrowFor {
         /// The time that the leader assigned to the entry.
         stamp: Stamp,
@@ -110,7 +110,7 @@ pub enum ShardEntry {
         policies: Vec<PolicyId>,
     },
     /// Gives the upper part of the shard's range to a new shard, which [`Shard::take_child`](crate::Shard::take_child)
-    /// then returns. Has no effect unless both would own some hashes. Needs [`ShardVersion::SHARES`].
+    /// then returns. Has no effect unless both would own some hashes. Needs version 4.
     Split {
         /// The time that the leader assigned to the entry.
         stamp: Stamp,
@@ -119,7 +119,7 @@ pub enum ShardEntry {
         /// The first hash of the new shard.
         at: u64,
     },
-    /// Records the [lag](crate::Shard::time_lag) of the shard's time. Needs [`ShardVersion::TIME_LAG`].
+    /// Records the [lag](crate::Shard::time_lag) of the shard's time. Needs version 6.
     Lag(TimeLag),
 }
 
@@ -145,17 +145,17 @@ impl ShardEntry {
             Self::Steps(StepList { form: Form::Batch(version, _), .. }) | Self::Upgrade(version) => *version,
             Self::Steps(StepList { steps, .. }) => {
                 let version = |step: &ShardStep| match step.group.min_version() {
-                    ShardVersion::ESCROW if step.early && step.group.can_be_early(ShardVersion::SHARES) => {
-                        ShardVersion::SHARES
+                    ShardVersion::V3 if step.early && step.group.can_be_early(ShardVersion::V4) => {
+                        ShardVersion::V4
                     }
                     version => version,
                 };
-                steps.iter().map(version).fold(ShardVersion::ESCROW, Ord::max)
+                steps.iter().map(version).fold(ShardVersion::V3, Ord::max)
             }
             Self::Policies { change, .. } => change.min_version(),
-            Self::OpenEscrow { .. } | Self::CloseEscrow { .. } | Self::Forfeit { .. } => ShardVersion::ESCROW,
-            Self::OpenEscrowFor { .. } | Self::Split { .. } => ShardVersion::SHARES,
-            Self::Lag(_) => ShardVersion::TIME_LAG,
+            Self::OpenEscrow { .. } | Self::CloseEscrow { .. } | Self::Forfeit { .. } => ShardVersion::V3,
+            Self::OpenEscrowFor { .. } | Self::Split { .. } => ShardVersion::V4,
+            Self::Lag(_) => ShardVersion::V6,
         }
     }
 

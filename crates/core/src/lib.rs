@@ -16,7 +16,6 @@ pub mod answer;
 pub mod caps;
 mod codec;
 pub mod command;
-mod compat;
 mod digest;
 mod entry;
 mod floor;
@@ -31,6 +30,7 @@ pub mod planted;
 pub mod policy;
 pub mod reasons;
 pub mod ring;
+mod rules;
 mod shard;
 mod table;
 pub mod text;
@@ -46,8 +46,6 @@ pub use codec::entry::EntryError;
 pub use command::{Assign, Bounds, Charge, Check, CommandList, FrameId, Limit, Named, ShardCommand};
 pub use command::{AttemptStep, Credit, CreditChange, Credited, Erase, Expiry, RecordClass, Resize, Rollback};
 pub use command::{CheckCommand, CheckKind, IdempotencyKey, Idempotent, LimitOptions, RecordOptions, Retention};
-#[allow(deprecated)]
-pub use compat::names::*;
 pub use digest::Digest;
 pub use entry::{ShardEntry, ShardStep, StepList};
 pub use floor::Floor;
@@ -55,13 +53,15 @@ pub use ids::{Epoch, GroupId, Index, NodeId, PolicyId, PolicyVersion, Position, 
 pub use invariant::InvariantError;
 pub use key::{Fingerprint, RingSecret, TableSecret};
 pub use lag::TimeLag;
-pub use policy::amendment::PolicyChange;
+pub use policy::PolicyChange;
 pub use policy::{AlgorithmDef, Calendar, FieldProblem, Mode, OnFull, OnUnavailable, Override, Period};
 pub use policy::{Anchor, Assignment, InvalidAnchor, PlanLimit};
 pub use policy::{ChangeTime, PlanChange, ScheduledChange, Subscription};
 pub use policy::{InvalidRevision, NextPlan, PlanSync, Revision};
 pub use policy::{PolicyDef, PolicyDefs, PolicyProblems, Portion, SettingValue};
 pub use ring::{HashRange, Ring, RingError};
+pub use rules::Rules;
+pub use shard::billing::Billing;
 pub use shard::billing::books::{KeyBooks, ResetTotal};
 pub use shard::billing::credits::{CreditLot, KeyCredits};
 pub use shard::billing::erase::{Erased, ErasedPolicy};
@@ -70,8 +70,8 @@ pub use shard::billing::preview::{AssignPreview, OrderWarning};
 pub use shard::budgets::BudgetStatus;
 pub use shard::escrow::OpenEscrow;
 pub use shard::forfeit::shortfall::ForfeitStatus;
-pub use shard::idempotency::{FollowUp, IdempotencyUsage};
-pub use shard::inspect::{KeyStatus, OverridePage};
+pub use shard::idempotency::{FollowUp, IdempotencyUsage, StoredAnswers};
+pub use shard::inspect::{Inspection, KeyStatus, OverridePage};
 pub use shard::keys::shares::{Budget, MemoryShare, Owner};
 #[doc(hidden)]
 pub use shard::long_step::LongStep;
@@ -81,11 +81,6 @@ pub use shard::snapshot::{CapturedState, SnapshotError, label_snapshot_for_backu
 pub use shard::{Shard, Usage};
 pub use units::{Cost, Micros, Rate, Stamp, UnitsError};
 pub use version::ShardVersion;
-
-// A name from release 0.2.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `Cursor`")]
-pub use self::Cursor as OverrideCursor;
 
 /// Evaluates to whether the named fault from the `planted` module is enabled on this thread.
 #[cfg(feature = "planted")]

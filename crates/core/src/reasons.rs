@@ -62,7 +62,7 @@ pub const GIVEN_UP: &str = "the attempt has been given up, and nothing was charg
 #[doc(hidden)]
 pub const SUPERSEDED: &str =
     "the request ID's answer no longer stands, and nothing was charged; send the call with the ID's successor";
-/// The command needs [`ShardVersion::REQUEST_IDS`].
+/// The command needs version 5.
 const NEEDS_REQUEST_IDS: &str = "the operation needs cluster version 5; run `quorate cluster upgrade`";
 /// A handle is used again with another digest.
 pub const HANDLE_SPENT: &str = "the handle was already used for another request; a handle works once";
@@ -129,9 +129,9 @@ const NEEDS_HOLDERS: &str = "the operation needs cluster version 7; run `quorate
 pub fn needs_upgrade(version: ShardVersion) -> &'static str {
     match version {
         ShardVersion::FIRST => NEEDS_UPGRADE,
-        ShardVersion::ESCROW => NEEDS_SHARES,
-        ShardVersion::SHARES => NEEDS_REQUEST_IDS,
-        ShardVersion::REQUEST_IDS => NEEDS_CREDITS,
+        ShardVersion::V3 => NEEDS_SHARES,
+        ShardVersion::V4 => NEEDS_REQUEST_IDS,
+        ShardVersion::V5 => NEEDS_CREDITS,
         _ => NEEDS_HOLDERS,
     }
 }

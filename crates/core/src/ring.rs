@@ -122,11 +122,6 @@ impl Ring {
     }
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `HashRange`")]
-pub use self::HashRange as Arc;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -162,11 +162,6 @@ impl fmt::Display for Rate {
     }
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `Micros`")]
-pub use self::Micros as Span;
-
 #[cfg(test)]
 mod tests {
     use super::*;

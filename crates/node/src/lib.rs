@@ -19,8 +19,6 @@
 //! | [`platform`] | calls that differ between Linux and other systems |
 //! | [`testing`] | test doubles |
 
-#[macro_use]
-mod compat;
 
 mod auth;
 pub mod backup;
@@ -48,4 +46,3 @@ pub mod testing;
 pub mod tls;
 pub mod transport;
 
-pub use compat::*;

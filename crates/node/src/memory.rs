@@ -6,18 +6,15 @@
 //! ```
 //!
 //! A node's budget serves the shards that it holds, each in proportion to its share of the ring. All replicas of a shard
-//! hold the same keys, so the node that holds the most of the ring sets the part. Below cluster version 4, the budget is
-//! divided by the cluster's shard count. A shard's capacity is part of its replicated state: each leader proposes the
-//! capacity that its own memory allows.
-//!
-//! From cluster version 5 on, that holds only for sessions. The other budgets start here, and then follow their use; see
-//! `control::placement::pool`.
+//! hold the same keys, so the node that holds the most of the ring sets the part. A shard's capacity is part of its replicated
+//! state. Each leader proposes the capacity for sessions that its own memory allows. The other budgets start here, and then
+//! follow their use; see `control::placement::pool`.
 
 use quorate_core::{Bounds, ShardId};
 use quorate_proto::v1::NodeProblem;
 
 use crate::control::placement::pool;
-use crate::control::{ControlState, Feature};
+use crate::control::ControlState;
 use crate::settings::Settings;
 use crate::{caps, platform};
 
@@ -147,18 +144,14 @@ pub(crate) fn shard_bounds(state_bytes: u64, state: &ControlState, shard: ShardI
     Some(bounds(shard_bytes(state_bytes, state, shard)?, 1))
 }
 
-/// Returns the bound for keys with which a new `shard` fits the pool, or `None` if the cluster's version has no pool.
+/// Returns the bound for keys with which a new `shard` fits the pool, or `None` if it is not in the topology.
 pub(crate) fn first_keys(state_bytes: u64, state: &ControlState, shard: ShardId) -> Option<u64> {
-    Feature::REQUEST_IDS.ensure_allowed(state.cluster_version).ok()?;
     let share = shard_bytes(state_bytes, state, shard)?;
     Some(pool::keys_beside(bounds(share, 1), share))
 }
 
 fn shard_bytes(state_bytes: u64, state: &ControlState, shard: ShardId) -> Option<u64> {
     let shard = state.shard(shard)?;
-    if Feature::SPLITS.ensure_allowed(state.cluster_version).is_err() {
-        return Some(state_bytes / state.shards.len() as u64);
-    }
     let held = shard.replicas.iter().map(|node| state.held_by(*node)).max()?;
     Some((u128::from(state_bytes) * u128::from(shard.weight()) / u128::from(held)) as u64)
 }
@@ -175,8 +168,6 @@ pub fn bounds(state_bytes: u64, shards: usize) -> Bounds {
     }
 }
 
-mod compat;
-pub use compat::*;
 
 #[cfg(test)]
 mod tests {

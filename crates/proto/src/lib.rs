@@ -5,7 +5,6 @@
 
 pub mod capabilities;
 pub mod codec;
-mod compat;
 pub mod convert;
 pub mod framing;
 pub mod problem;

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_cli::bench::cpu;
-use quorate_cli::views::cluster::StatusView;
-use quorate_cli::views::health::HealthView;
+use quorate_cli::internals::{cpu_time, health_problems};
 use quorate_client::admin::{Admin, ClusterStatus};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -50,7 +48,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         let pids = servers.pids();
         let sample = || -> Result<Vec<(Duration, u64)>, String> {
             pids.iter()
-                .map(|pid| Ok((cpu::of(*pid).ok_or("a node exited during the measurement")?, wakeups(*pid)?)))
+                .map(|pid| Ok((cpu_time(*pid).ok_or("a node exited during the measurement")?, wakeups(*pid)?)))
                 .collect()
         };
         let mut statuses = vec![status(&addresses).await?];
@@ -93,9 +91,9 @@ fn print_health(statuses: &[ClusterStatus]) {
     let mut healthy = 0;
     let mut examples = BTreeMap::new();
     for status in statuses {
-        let health = HealthView::from(&StatusView::from(status.clone()));
-        healthy += usize::from(health.healthy);
-        examples.extend(health.problems.into_iter().map(|problem| (problem.code, problem.problem)));
+        let problems = health_problems(status.clone());
+        healthy += usize::from(problems.is_empty());
+        examples.extend(problems);
     }
     println!("healthy in {healthy} of {} checks", statuses.len());
     for (code, example) in examples {

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use quorate_cli::bench::cpu;
+use quorate_cli::internals::{cpu_time, own_cpu_time};
 use serde::Serialize;
 use tokio::task::LocalSet;
 use tokio::time::Instant;
@@ -92,8 +92,8 @@ pub(crate) async fn measure<C: Caller>(
         latency: RefCell::new(latency),
         failed: RefCell::new(None),
     });
-    let cpu_of_servers = || servers.iter().map(|pid| cpu::of(*pid).ok_or("a server exited")).sum::<Result<_, _>>();
-    let cpu_of_front = || servers.last().and_then(|pid| cpu::of(*pid)).unwrap_or_default();
+    let cpu_of_servers = || servers.iter().map(|pid| cpu_time(*pid).ok_or("a server exited")).sum::<Result<_, _>>();
+    let cpu_of_front = || servers.last().and_then(|pid| cpu_time(*pid)).unwrap_or_default();
     let local = LocalSet::new();
     let timed = local.run_until(async {
         let start = Instant::now();
@@ -105,13 +105,13 @@ pub(crate) async fn measure<C: Caller>(
         if !times.warm.is_zero() {
             tokio::time::sleep(times.warm).await;
         }
-        let before: (Duration, Duration, Instant) = (cpu::own(), cpu_of_servers()?, Instant::now());
+        let before: (Duration, Duration, Instant) = (own_cpu_time(), cpu_of_servers()?, Instant::now());
         let front_before = cpu_of_front();
         run.phase.set(Phase::Measured);
         tokio::time::sleep(times.measured).await;
         run.phase.set(Phase::Over);
         let spent = (
-            cpu::own() - before.0,
+            own_cpu_time() - before.0,
             cpu_of_servers()?.saturating_sub(before.1),
             before.2.elapsed(),
             cpu_of_front().saturating_sub(front_before),

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate_cli::bench::cpu;
+use quorate_cli::internals::cpu_time;
 use tokio::time::Instant;
 
 use crate::cases::{CAPACITY, Case, REDIS_DEDUPLICATED, REDIS_INCREX, REDIS_INCREX_PIPELINED, REFILL_PER_MINUTE};
@@ -134,12 +134,12 @@ pub(crate) async fn benchmark(port: u16, pid: u32, case: Case, keys: u64, calls:
         command.args(["EVALSHA", &sha, "1", "user:__rand_int__"]).args(script_arguments());
     }
     let describe = |error: std::io::Error| format!("redis-benchmark (Debian: redis-tools): {error}");
-    let server_cpu = || cpu::of(pid).ok_or("redis-server exited");
+    let server_cpu = || cpu_time(pid).ok_or("redis-server exited");
     let before = server_cpu()?;
     let mut child = command.stdout(Stdio::piped()).spawn().map_err(describe)?;
     let output = child.stdout.take().map(std::io::read_to_string).transpose();
     // The CPU time of a process can be read until it is reaped.
-    let client_cpu = cpu::of(child.id());
+    let client_cpu = cpu_time(child.id());
     let status = child.wait().map_err(describe)?;
     let output = output.map_err(describe)?.unwrap_or_default();
     let fields = output.lines().last().unwrap_or_default().split(',');

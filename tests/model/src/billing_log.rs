@@ -31,7 +31,7 @@ fn install(version: u64, at: i64, final_after: &str) -> ShardEntry {
 /// Key 0 converts and has a cancellation scheduled. Key 1 has its total set aside, key 2 is reset before a rollback, key 3
 /// remembers a removal, and key 4 waits for its first plan.
 pub fn billing_log() -> (Vec<ShardEntry>, Shard) {
-    let version = ShardVersion::SUBSCRIPTIONS;
+    let version = ShardVersion::V5;
     let batch = |at, commands: Vec<ShardCommand>| ShardEntry::batch(version, hour(at), [CommandList::of(commands)]);
     let cost = Cost::new(7).expect("the cost is valid");
     let check = |key| {

@@ -13,7 +13,7 @@ const DAY_US: i64 = 86_400_000_000;
 /// Key 0 has lots and kept totals, key 1 a debt, and key 2 a synced cancellation. Key 4 is erased. The last entry reads the
 /// revision of key 3.
 pub fn credits_log() -> (Vec<ShardEntry>, Shard) {
-    let (version, policy) = (ShardVersion::CREDITS, PolicyId(1));
+    let (version, policy) = (ShardVersion::V6, PolicyId(1));
     let install = |number: u64, day: i64, kept_days: i64| {
         let mut def = PolicyDef::new("w", AlgorithmDef::FixedWindow { limit: 10, window: Micros(DAY_US) });
         (def.record_usage, def.credits, def.keep_usage) = (true, true, Some(Micros(kept_days * DAY_US)));
@@ -75,7 +75,7 @@ pub fn credits_log() -> (Vec<ShardEntry>, Shard) {
 /// Key 0 gets a new lot, a partial void that still lacks units, and one of a lot that has not arrived. The wallet of key 1
 /// stays as version 6 has left it.
 pub fn lots_log() -> (Vec<ShardEntry>, Shard) {
-    let (version, policy, key) = (ShardVersion::PARTIAL_VOIDS, PolicyId(1), subject::fingerprint(0, 0));
+    let (version, policy, key) = (ShardVersion::V7, PolicyId(1), subject::fingerprint(0, 0));
     let adjust = |units| ShardCommand::Adjust { policy, key, units, window: None };
     let credit = |change| ShardCommand::credit(policy, key, change);
     let commands = [

@@ -263,7 +263,7 @@ impl Key {
         }
         let plain = if self.can_ever_grant(needed) { DenialReason::Limit } else { DenialReason::Cost };
         Some(match &self.usage {
-            _ if self.version < ShardVersion::CREDITS => plain,
+            _ if !self.version.rules().credits => plain,
             _ if self.blocked_until.is_some() => DenialReason::Block,
             _ if self.grants(cost, max_delay) => DenialReason::Floor,
             Limiter::TokenBucket(bucket) if bucket.grants_without_holds(cost) => DenialReason::Reserved,
@@ -595,7 +595,7 @@ impl Key {
             }
             self.epoch += u64::from(!before.preserves_charges_under(&after));
         }
-        let kept = if self.version >= ShardVersion::KEY_FORFEITS { ppm_of(self.key_forfeited) } else { 0 };
+        let kept = if self.version.rules().key_forfeits { ppm_of(self.key_forfeited) } else { 0 };
         let shared = if self.is_in_policy_window() { ppm_of(self.forfeited) } else { 0 };
         self.key_forfeited = self.forfeit_under(after, kept.max(shared));
     }

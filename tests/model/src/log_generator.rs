@@ -136,7 +136,7 @@ impl LogGenerator {
             0..60 => ShardCommand::Check(self.check()),
             60..70 => {
                 let ttl = Micros(self.rng.below(2_000_000) as i64);
-                ShardCommand::Reserve { check: self.check(), ttl }
+                ShardCommand::reserve(self.check(), ttl)
             }
             70..88 if !self.receipts.is_empty() => {
                 let at = self.rng.below(self.receipts.len() as u64) as usize;
@@ -233,7 +233,7 @@ impl LogGenerator {
         let sequence = open.map_or(1, |open| open.next_sequence) + u64::from(self.rng.one_in(20));
         let acts_as_open = open.is_some() != self.rng.one_in(20);
         let entry = match (acts_as_open, self.rng.below(10)) {
-            _ if shard.version() < ShardVersion::ESCROW => ShardEntry::Upgrade(ShardVersion::ESCROW),
+            _ if shard.version() < ShardVersion::V3 => ShardEntry::Upgrade(ShardVersion::V3),
             (_, choice) if !shard.policy_defs().has_options() || (!acts_as_open && choice < 2) => {
                 ShardEntry::Policies { stamp, change: self.policy_change(shard.policy_defs()) }
             }
@@ -249,13 +249,13 @@ impl LogGenerator {
         (TERM, index, entry)
     }
 
-    /// Like [`next_escrow_entry`](Self::next_escrow_entry), but upgrades the shard to [`ShardVersion::SHARES`] at a
+    /// Like [`next_escrow_entry`](Self::next_escrow_entry), but upgrades the shard to version 4 at a
     /// random point. From then on, most openings name their policies, in any order and also unknown ones.
     pub fn next_shares_entry(&mut self, shard: &Shard) -> (Term, Index, ShardEntry) {
         let (term, index, entry) = self.next_escrow_entry(shard);
-        let has_shares = shard.version() >= ShardVersion::SHARES;
+        let has_shares = shard.version().rules().shares;
         let entry = match entry {
-            _ if !has_shares && self.rng.one_in(25) => ShardEntry::Upgrade(ShardVersion::SHARES),
+            _ if !has_shares && self.rng.one_in(25) => ShardEntry::Upgrade(ShardVersion::V4),
             ShardEntry::OpenEscrow { stamp } if has_shares && !self.rng.one_in(5) => {
                 let policies = (0..self.rng.below(12)).map(|_| PolicyId(1 + self.rng.below(11) as u32)).collect();
                 ShardEntry::OpenEscrowFor { stamp, policies }
@@ -303,7 +303,7 @@ impl LogGenerator {
         }
         let (check, ttl) = match command {
             ShardCommand::Check(check) => (check, Micros(1_000_000)),
-            ShardCommand::Reserve { check, ttl } => (check, *ttl),
+            ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(ttl), .. } => (check, *ttl),
             _ => return,
         };
         let Answer::Decision(decision) = &answer.answer else { return };

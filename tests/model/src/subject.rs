@@ -128,7 +128,7 @@ impl Subject {
 
     /// Returns the status of a key at `t`, whatever its mode.
     pub fn status(&self, policies: &[PolicyDef], t: Stamp, policy: usize, key: usize) -> KeyStatus {
-        self.shard.key_status(t, policies[policy].id, fingerprint(policy, key)).unwrap()
+        self.shard.inspect().key_status(t, policies[policy].id, fingerprint(policy, key)).unwrap()
     }
 
     /// Raises the shard to `version`, unless it is already there.
@@ -159,7 +159,7 @@ impl Subject {
         self.version += 1;
         let set = PolicyDefs::new(PolicyVersion(self.version), policies.to_vec());
         let change = PolicyChange::new(self.shard.policy_defs(), &set);
-        if self.shard.version() >= ShardVersion::ESCROW {
+        if self.shard.version() >= ShardVersion::V3 {
             assert_eq!(self.apply_log_entry(&ShardEntry::Policies { stamp: t, change }), [Answer::Done]);
         } else {
             assert_eq!(self.apply(t, &ShardCommand::ChangePolicies(change)).1, Answer::Done);
@@ -238,7 +238,7 @@ impl Subject {
                 self.operate(stamp, ShardCommand::from_check(check, kind, &options))
             }
             None => self.apply(stamp, &ShardCommand::Check(check)),
-            Some(ttl) => self.apply(stamp, &ShardCommand::Reserve { check, ttl }),
+            Some(ttl) => self.apply(stamp, &ShardCommand::reserve(check, ttl)),
         };
         (position, Decision { version: PolicyVersion(0), ..decision(answer) })
     }

@@ -103,7 +103,7 @@ pub struct Wallet {
 
 impl Wallet {
     pub(crate) fn set_version(&mut self, version: ShardVersion) {
-        self.is_version_6 = version < ShardVersion::PARTIAL_VOIDS;
+        self.is_version_6 = !version.rules().partial_voids;
     }
 
     /// Starts a command.

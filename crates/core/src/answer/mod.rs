@@ -255,8 +255,3 @@ pub struct Applied {
     /// The answers for each command group, in batch order. Empty if the caller did not request answers.
     pub groups: Vec<Vec<CommandResult>>,
 }
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `CommandResult`")]
-pub use self::CommandResult as PlaceAnswer;

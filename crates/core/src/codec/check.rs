@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use super::fields::{get_cost, get_fingerprint, get_policy_id, put_fingerprint};
 use super::{DecodeError, Reader, put_optional, put_part};
-use crate::command::{Check, CheckCommand, CheckKind, Limit, LimitOptions, ShardCommand, StoredOptions};
+use crate::command::{Check, CheckCommand, CheckKind, Limit, LimitOptions, ShardCommand};
 use crate::floor::Floor;
 use crate::units::Micros;
 use crate::varint::{put_int, put_uint};
@@ -36,28 +36,30 @@ pub(super) const MIN_LIMIT_BYTES: usize = 18;
 /// Appends the kind and the body of `command`.
 pub(super) fn put_check_command(out: &mut Vec<u8>, command: CheckCommand<'_>) {
     let check = command.check();
-    match (command.stored_options(), command.kind()) {
-        (StoredOptions::None, CheckKind::Check) => put_kind(out, CHECK, |out| put_check(out, check)),
-        (StoredOptions::None, CheckKind::Reserve(ttl)) => put_kind(out, RESERVE, |out| {
+    match (command.all_options(), command.kind()) {
+        ([], CheckKind::Check) => put_kind(out, CHECK, |out| put_check(out, check)),
+        ([], CheckKind::Reserve(ttl)) => put_kind(out, RESERVE, |out| {
             put_int(out, ttl.0);
             put_check(out, check);
         }),
-        (StoredOptions::None, CheckKind::Lease(ttl)) => put_kind(out, LEASE, |out| {
+        ([], CheckKind::Lease(ttl)) => put_kind(out, LEASE, |out| {
             put_check(out, check);
             put_int(out, ttl.0);
         }),
-        (StoredOptions::Columns { limits, windows }, kind) => put_kind(out, WITH_COLUMNS, |out| {
+        (all, kind) if all.iter().any(LimitOptions::has_floor_or_fixed) => put_kind(out, WITH_OPTIONS, |out| {
             put_check(out, check);
-            put_uint(out, limits.len() as u64);
-            limits.iter().for_each(|limit| put_optional(out, *limit, put_uint));
+            put_uint(out, all.len() as u64);
+            all.iter().for_each(|options| put_options(out, options));
             put_duration(out, kind.ttl());
-            windows.iter().for_each(|window| put_duration(out, *window));
         }),
-        (StoredOptions::Rows(rows), kind) => put_kind(out, WITH_OPTIONS, |out| {
+        (all, kind) => put_kind(out, WITH_COLUMNS, |out| {
             put_check(out, check);
-            put_uint(out, rows.len() as u64);
-            rows.iter().for_each(|options| put_options(out, options));
+            put_uint(out, all.len() as u64);
+            all.iter().for_each(|options| put_optional(out, options.limit, put_uint));
             put_duration(out, kind.ttl());
+            if command.has_windows() {
+                all.iter().for_each(|options| put_duration(out, options.window));
+            }
         }),
     }
 }
@@ -89,7 +91,10 @@ fn put_kind(out: &mut Vec<u8>, kind: u64, body: impl FnOnce(&mut Vec<u8>)) {
 pub(super) fn get_basic_check(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
     match kind {
         CHECK => Ok(ShardCommand::Check(get_check(body)?)),
-        RESERVE => Ok(ShardCommand::Reserve { ttl: Micros(body.int()?), check: get_check(body)? }),
+        RESERVE => {
+            let ttl = Micros(body.int()?);
+            Ok(ShardCommand::reserve(get_check(body)?, ttl))
+        }
         _ => Err(DecodeError::UnknownKind(kind)),
     }
 }
@@ -97,20 +102,31 @@ pub(super) fn get_basic_check(kind: u64, body: &mut Reader<'_>) -> Result<ShardC
 /// Decodes an operation that is a check. Fails for any other kind.
 pub(super) fn get_check_operation(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
     match kind {
-        LEASE => Ok(ShardCommand::Lease { check: get_check(body)?, ttl: Micros(body.int()?) }),
-        WITH_COLUMNS => Ok(ShardCommand::CheckWithLimits {
-            check: get_check(body)?,
-            limits: (0..body.count(1)?).map(|_| body.optional(Reader::uint)).collect::<Result<_, _>>()?,
-            ttl: get_duration(body)?,
-            windows: std::iter::from_fn(|| (body.left() > 0).then(|| get_duration(body))).collect::<Result<_, _>>()?,
-        }),
-        WITH_OPTIONS => Ok(ShardCommand::CheckWithOptions {
-            check: get_check(body)?,
-            options: (0..body.count(5)?).map(|_| get_options(body)).collect::<Result<_, _>>()?,
-            ttl: get_duration(body)?,
-        }),
+        LEASE => Ok(ShardCommand::lease(get_check(body)?, Micros(body.int()?))),
+        WITH_COLUMNS | WITH_OPTIONS => get_check_with_options(kind, body),
         _ => Err(DecodeError::OutOfBounds("an operation's kind")),
     }
+}
+
+fn get_check_with_options(form: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
+    let check = get_check(body)?;
+    if body.uint()? != check.limits.len() as u64 {
+        return Err(DecodeError::OutOfBounds("the number of a check's options"));
+    }
+    let mut options = vec![LimitOptions::default(); check.limits.len()];
+    for options in &mut options {
+        match form {
+            WITH_OPTIONS => *options = get_options(body)?,
+            _ => options.limit = body.optional(Reader::uint)?,
+        }
+    }
+    let kind = get_duration(body)?.map_or(CheckKind::Check, CheckKind::Reserve);
+    if form == WITH_COLUMNS && body.left() > 0 {
+        for options in &mut options {
+            options.window = get_duration(body)?;
+        }
+    }
+    Ok(ShardCommand::GeneralCheck { check, kind, options })
 }
 
 fn put_duration(out: &mut Vec<u8>, duration: Option<Micros>) {

@@ -186,16 +186,16 @@ impl ShardEntry {
             STEPS => {
                 ShardEntry::Steps(StepList { steps: get_steps(&mut reader).map_err(unknown)?, form: Form::Unnumbered })
             }
-            OPEN_ESCROW_FOR if version >= ShardVersion::SHARES => ShardEntry::OpenEscrowFor {
+            OPEN_ESCROW_FOR if version >= ShardVersion::V4 => ShardEntry::OpenEscrowFor {
                 stamp: Stamp(reader.int()?),
                 policies: get_policy_ids(&mut reader).map_err(unknown)?,
             },
-            SPLIT if version >= ShardVersion::SHARES => ShardEntry::Split {
+            SPLIT if version >= ShardVersion::V4 => ShardEntry::Split {
                 stamp: Stamp(reader.int()?),
                 child: ShardId(reader.uint32("a shard ID").map_err(unknown)?),
                 at: reader.fixed()?,
             },
-            LAG if version >= ShardVersion::TIME_LAG => ShardEntry::Lag(get_lag(&mut reader).map_err(unknown)?),
+            LAG if version >= ShardVersion::V6 => ShardEntry::Lag(get_lag(&mut reader).map_err(unknown)?),
             kind => return Err(EntryError::Unknown(format!("entry kind {kind}"))),
         };
         reader.end().map_err(unknown)?;

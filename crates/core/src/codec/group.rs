@@ -14,7 +14,7 @@ use super::check::{MIN_LIMIT_BYTES, SINGLE, get_basic_check, put_check_command};
 use super::fields::{
     get_bounds, get_cost, get_fingerprint, get_policy_id, get_position, put_bounds, put_fingerprint, put_position,
 };
-use super::policy::{AMEND, INSTALL, change_kind, get_plain_change, put_plain_change};
+use super::policy::{AMEND, INSTALL, change_kind, get_basic_change, put_basic_change};
 use super::{DecodeError, Reader, put_part};
 use crate::command::{Charge, Check, CommandList, FrameId, Limit, ShardCommand};
 use crate::ids::{PolicyId, Position, Sequence, SessionId};
@@ -148,7 +148,7 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &ShardCommand) {
             put_uint(out, policy.0.into());
             put_fingerprint(out, *key);
         }
-        ShardCommand::ChangePolicies(change) => put_plain_change(out, change),
+        ShardCommand::ChangePolicies(change) => put_basic_change(out, change),
         ShardCommand::CloseSession(session) => put_uint(out, session.0),
         ShardCommand::Bounds(bounds) => put_bounds(out, bounds),
         _ => {}
@@ -171,7 +171,7 @@ pub(super) fn get_command(kind: u64, body: &mut Reader<'_>) -> Result<ShardComma
             ShardCommand::Settle { receipt, at, ttl, charges, actual }
         }
         5 => ShardCommand::Reset { policy: get_policy_id(body)?, key: get_fingerprint(body)? },
-        INSTALL | AMEND => ShardCommand::ChangePolicies(get_plain_change(kind, body)?),
+        INSTALL | AMEND => ShardCommand::ChangePolicies(get_basic_change(kind, body)?),
         7 => ShardCommand::OpenNextSession,
         8 => ShardCommand::CloseSession(SessionId(body.uint()?)),
         9 => ShardCommand::Bounds(get_bounds(body)?),

@@ -3,96 +3,78 @@
 //! ```text
 //! change   = 0  set  list  |  1  amendment  list
 //! list     = count:uint  (policy:uint  part(options))*
-//! options  = flags:byte  [escrow:portion]  [lease:portion]  [calendar]  [block for:int]  [later]
-//! later    = flags:byte  [anchor]  [count:uint  (plan:text  override)*]  [final after:int]  [third]    version 4
-//! third    = flags:byte  [keep usage:int]                                                              version 6
+//! options  = flags:byte  value*  [options]
 //! portion  = 0 units:uint  |  1 ppm:uint
 //! calendar = period:byte  starts on:byte  timezone:text  part(rules)
+//! plans    = count:uint  (plan:text  override)*
 //! ```
+//!
+//! Each option has a permanent number, and is stored only if it differs from its default. A byte of flags covers seven
+//! numbers, and is followed by their values in order. Its top bit says that another byte of flags follows. A flag has no
+//! value, and a duration is an `int`. `policy::def` numbers the fields, and this file the rest.
 
-#![allow(deprecated, reason = "policies are encoded in their stored form")]
+use std::collections::BTreeMap;
 
 use super::fields::{get_anchor, put_anchor};
 use super::overrides::{get_override, put_override};
-use super::policy::{AMEND, INSTALL, change_kind, get_plain_change, put_plain_change};
+use super::policy::{AMEND, INSTALL, get_basic_change, put_basic_change};
 use super::{DecodeError, Reader, put_optional, put_part, put_text};
 use crate::caps;
 use crate::ids::PolicyId;
-use crate::policy::amendment::PolicyChange;
-use crate::policy::{Calendar, Period, PlanLimit, Portion};
-use crate::policy::{PolicyCatalog, PolicyDef, PolicyDefs, PolicyOptions, PolicySpec};
+use crate::policy::def::{DEFAULTS, Slot, option_fields};
+use crate::policy::options::Options;
+use crate::policy::{AlgorithmDef, Calendar, Period, PlanLimit, PolicyChange, PolicyDef, PolicyDefs, Portion};
 use crate::units::Micros;
 use crate::varint::{put_int, put_uint};
 
-const ESCROW: u8 = 1;
-const LEASE: u8 = 2;
-const CALENDAR: u8 = 4;
-const CALLER_LIMIT: u8 = 8;
-const BLOCK_FOR: u8 = 16;
-const CONCURRENCY: u8 = 32;
-const UNTRACKED: u8 = 64;
-const LATER: u8 = 128;
+/// The numbers of the options that are not a simple field.
+const CALENDAR: u8 = 2;
+const CONCURRENCY: u8 = 5;
+const ANCHOR: u8 = 8;
+const PLANS: u8 = 9;
+const FIRST_USE: u8 = 10;
 
-/// The flags that follow [`LATER`].
-const RECORD_USAGE: u8 = 1;
-const ANCHOR: u8 = 2;
-const PLANS: u8 = 4;
-const FIRST_USE: u8 = 8;
-const CALLER_WINDOW: u8 = 16;
-/// This one needs version 5.
-const FINAL_AFTER: u8 = 32;
-/// These need version 6.
-const CREDITS: u8 = 64;
-const THIRD: u8 = 128;
-
-/// The flags that follow [`THIRD`].
-const KEEP_USAGE: u8 = 1;
+const OPTIONS_PER_BYTE: u8 = 7;
+const MORE_FLAGS: u8 = 1 << OPTIONS_PER_BYTE;
 
 pub(super) fn put_change(out: &mut Vec<u8>, change: &PolicyChange) {
-    out.push((change_kind(change) == AMEND).into());
-    put_plain_change(out, change);
-    match change {
-        PolicyChange::Install(catalog) => put_options_list(out, catalog.all_options()),
-        PolicyChange::Amend { options, .. } => {
-            put_options_list(out, options.iter().map(|(id, options)| (*id, options)))
-        }
-    }
+    out.push(change.is_amendment().into());
+    put_basic_change(out, change);
+    put_options_list(out, &change.options);
 }
 
 pub(super) fn get_change(from: &mut Reader<'_>) -> Result<PolicyChange, DecodeError> {
     let kind = [INSTALL, AMEND].get(usize::from(from.byte()?)).copied();
-    let plain = get_plain_change(kind.ok_or(DecodeError::OutOfBounds("the kind of a policy change"))?, from)?;
-    Ok(match (plain, get_options_list(from)?) {
-        (PolicyChange::Install(set), options) => PolicyChange::Install(PolicyCatalog::new(set.set().clone(), options)),
-        (PolicyChange::Amend { amendment, .. }, options) => PolicyChange::Amend { amendment, options },
-    })
+    let basic = get_basic_change(kind.ok_or(DecodeError::OutOfBounds("the kind of a policy change"))?, from)?;
+    Ok(PolicyChange { options: get_options_list(from)?, ..basic })
 }
 
 pub(crate) fn put_all_options(out: &mut Vec<u8>, policies: &PolicyDefs) {
-    put_options_list(out, policies.stored().all_options());
+    let all = policies.iter().map(|policy| (policy.id, Options::of(policy)));
+    put_options_list(out, &Vec::from_iter(all.filter(|(_, options)| !options.is_empty())));
 }
 
-/// Returns `policies` with the options that follow, or `None` if some are empty or belong to another policy.
+/// Returns `policies` with the options that follow, or `None` if some are empty or do not suit any of the policies.
 pub(crate) fn get_all_options(from: &mut Reader<'_>, policies: &PolicyDefs) -> Result<Option<PolicyDefs>, DecodeError> {
-    let options = get_options_list(from)?;
-    let count = options.len();
-    let catalog = PolicyCatalog::new(policies.stored().set().clone(), options);
-    let fits = catalog.all_options().len() == count;
-    Ok(fits.then(|| catalog.into()))
+    let list = get_options_list(from)?;
+    let count = list.len();
+    let usable = list.into_iter().filter(|(id, options)| !options.is_empty() && policies.get(*id).is_some());
+    let usable = BTreeMap::from_iter(usable);
+    Ok(if usable.len() == count { policies.with_options(&usable) } else { None })
 }
 
 /// Appends the options of a past generation, if it has any.
 pub(crate) fn put_past_options(out: &mut Vec<u8>, policy: &PolicyDef) {
-    put_optional(out, Some(&PolicySpec::from(policy).options).filter(|options| !options.is_empty()), put_options);
+    put_optional(out, Some(&Options::of(policy)).filter(|options| !options.is_empty()), put_options);
 }
 
 /// Returns `policy` with the options that follow, or `None` if they do not suit it.
 pub(crate) fn get_past_options(from: &mut Reader<'_>, policy: &PolicyDef) -> Result<Option<PolicyDef>, DecodeError> {
-    let spec = PolicySpec::new(PolicySpec::from(policy).policy, from.optional(get_options)?.unwrap_or_default());
-    Ok(spec.validate_up_to(caps::EXACT_UNITS).is_ok().then(|| spec.into()))
+    let policy = from.optional(get_options)?.unwrap_or_default().attach(policy);
+    Ok(policy.filter(|policy| policy.validate_up_to(caps::EXACT_UNITS).is_ok()))
 }
 
-fn put_options_list<'a>(out: &mut Vec<u8>, list: impl ExactSizeIterator<Item = (PolicyId, &'a PolicyOptions)>) {
+fn put_options_list(out: &mut Vec<u8>, list: &[(PolicyId, Options)]) {
     put_uint(out, list.len() as u64);
     for (id, options) in list {
         put_uint(out, id.0.into());
@@ -100,7 +82,7 @@ fn put_options_list<'a>(out: &mut Vec<u8>, list: impl ExactSizeIterator<Item = (
     }
 }
 
-fn get_options_list(from: &mut Reader<'_>) -> Result<Vec<(PolicyId, PolicyOptions)>, DecodeError> {
+fn get_options_list(from: &mut Reader<'_>) -> Result<Vec<(PolicyId, Options)>, DecodeError> {
     let count = from.count(3)?;
     if count > caps::POLICIES {
         return Err(DecodeError::OutOfBounds("the number of policies with options"));
@@ -108,101 +90,108 @@ fn get_options_list(from: &mut Reader<'_>) -> Result<Vec<(PolicyId, PolicyOption
     (0..count).map(|_| Ok((PolicyId(from.uint32("a policy ID")?), from.record(get_options)?))).collect()
 }
 
-fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
-    let PolicyOptions { escrow, lease, ref calendar, caller_limit, block_for, concurrency, untracked, .. } = *options;
-    let anchor = calendar.as_ref().and_then(Calendar::anchor);
-    let later = sum_of([
-        (RECORD_USAGE, options.record_usage),
-        (ANCHOR, anchor.is_some()),
-        (PLANS, !options.plans.is_empty()),
-        (FIRST_USE, options.first_use),
-        (CALLER_WINDOW, options.caller_window),
-        (FINAL_AFTER, options.final_after.is_some()),
-        (CREDITS, options.credits),
-        (THIRD, options.keep_usage.is_some()),
-    ]);
-    let flags = [
-        (ESCROW, escrow.is_some()),
-        (LEASE, lease.is_some()),
-        (CALENDAR, calendar.is_some()),
-        (CALLER_LIMIT, caller_limit),
-        (BLOCK_FOR, block_for.is_some()),
-        (CONCURRENCY, concurrency),
-        (UNTRACKED, untracked),
-        (LATER, later != 0),
-    ];
-    out.push(sum_of(flags));
-    for portion in [escrow, lease].into_iter().flatten() {
-        let (kind, value) = match portion {
-            Portion::Units(units) => (0, units),
-            Portion::Ppm(ppm) => (1, ppm.into()),
-        };
-        out.push(kind);
-        put_uint(out, value);
+fn put_options(out: &mut Vec<u8>, Options(policy): &Options) {
+    let (mut flags_at, mut first) = (out.len(), 0);
+    out.push(0);
+    for (number, value) in encoded_values(policy) {
+        while number >= first + OPTIONS_PER_BYTE {
+            out[flags_at] |= MORE_FLAGS;
+            (flags_at, first) = (out.len(), first + OPTIONS_PER_BYTE);
+            out.push(0);
+        }
+        out[flags_at] |= 1 << (number - first);
+        out.extend(value);
     }
-    if let Some(calendar) = calendar {
-        put_calendar(out, calendar);
-    }
-    if let Some(span) = block_for {
-        put_int(out, span.0);
-    }
-    out.extend((later != 0).then_some(later));
-    anchor.into_iter().for_each(|anchor| put_anchor(out, anchor));
-    if !options.plans.is_empty() {
-        put_uint(out, options.plans.len() as u64);
-        for PlanLimit { plan, numbers } in &options.plans {
-            put_text(out, plan);
-            put_override(out, numbers);
+}
+
+/// Returns the encoded value of each option that is set, by its number.
+fn encoded_values(policy: &PolicyDef) -> BTreeMap<u8, Vec<u8>> {
+    let mut values = BTreeMap::<u8, Vec<u8>>::new();
+    for field in option_fields() {
+        match field.slot {
+            Slot::Flag(flag) if (flag.get)(policy) != (flag.get)(&DEFAULTS) => drop(values.insert(field.number, vec![])),
+            Slot::Duration(duration) if let Some(duration) = (duration.get)(policy) => {
+                put_int(values.entry(field.number).or_default(), duration.0);
+            }
+            Slot::Portion(portion) if let Some(portion) = (portion.get)(policy) => {
+                put_portion(values.entry(field.number).or_default(), portion);
+            }
+            _ => {}
         }
     }
-    if let Some(span) = options.final_after {
-        put_int(out, span.0);
+    match &policy.algorithm {
+        AlgorithmDef::CalendarWindow { calendar, .. } => {
+            put_calendar(values.entry(CALENDAR).or_default(), calendar);
+            if let Some(anchor) = calendar.anchor() {
+                put_anchor(values.entry(ANCHOR).or_default(), anchor);
+            }
+        }
+        AlgorithmDef::FirstUseWindow { .. } => drop(values.insert(FIRST_USE, vec![])),
+        AlgorithmDef::Concurrency { .. } => drop(values.insert(CONCURRENCY, vec![])),
+        _ => {}
     }
-    if let Some(span) = options.keep_usage {
-        out.push(KEEP_USAGE);
-        put_int(out, span.0);
+    if !policy.plans.is_empty() {
+        put_plans(values.entry(PLANS).or_default(), &policy.plans);
+    }
+    values
+}
+
+fn get_options(from: &mut Reader<'_>) -> Result<Options, DecodeError> {
+    let mut policy = DEFAULTS;
+    for first in (0..MORE_FLAGS).step_by(OPTIONS_PER_BYTE.into()) {
+        let flags = from.byte()?;
+        for bit in (0..OPTIONS_PER_BYTE).filter(|bit| flags & 1 << bit != 0) {
+            get_value(first + bit, from, &mut policy)?;
+        }
+        if flags & MORE_FLAGS == 0 {
+            return Ok(Options(policy));
+        }
+    }
+    Err(UNKNOWN_OPTION)
+}
+
+const UNKNOWN_OPTION: DecodeError = DecodeError::OutOfBounds("a policy's options");
+
+/// Reads the value of the option `number` into `policy`.
+fn get_value(number: u8, from: &mut Reader<'_>, policy: &mut PolicyDef) -> Result<(), DecodeError> {
+    let (limit, window) = (0, Micros(0));
+    match (number, &mut policy.algorithm) {
+        (CALENDAR, algorithm) => {
+            *algorithm = AlgorithmDef::CalendarWindow { limit, calendar: get_calendar(from)?, nominal_window: window };
+        }
+        (CONCURRENCY, algorithm @ AlgorithmDef::FixedWindow { .. }) => {
+            *algorithm = AlgorithmDef::Concurrency { limit, ttl: window };
+        }
+        (FIRST_USE, algorithm @ AlgorithmDef::FixedWindow { .. }) => {
+            *algorithm = AlgorithmDef::FirstUseWindow { limit, window };
+        }
+        (ANCHOR, AlgorithmDef::CalendarWindow { calendar, .. }) => {
+            *calendar = calendar.clone().anchored(get_anchor(from)?);
+        }
+        (PLANS, _) => policy.plans = get_plans(from)?,
+        _ => match option_fields().find(|field| field.number == number).ok_or(UNKNOWN_OPTION)?.slot {
+            Slot::Flag(flag) => (flag.set)(policy, !(flag.get)(&DEFAULTS)),
+            Slot::Duration(duration) => (duration.set)(policy, Some(Micros(from.int()?))),
+            Slot::Portion(portion) => (portion.set)(policy, Some(get_portion(from)?)),
+        },
+    }
+    Ok(())
+}
+
+fn put_plans(out: &mut Vec<u8>, plans: &[PlanLimit]) {
+    put_uint(out, plans.len() as u64);
+    for PlanLimit { plan, numbers } in plans {
+        put_text(out, plan);
+        put_override(out, numbers);
     }
 }
 
-fn sum_of<const N: usize>(flags: [(u8, bool); N]) -> u8 {
-    flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag).sum()
-}
-
-fn get_options(from: &mut Reader<'_>) -> Result<PolicyOptions, DecodeError> {
-    let flags = from.byte()?;
-    let has = |flag: u8| flags & flag != 0;
-    let mut options = PolicyOptions {
-        escrow: has(ESCROW).then(|| get_portion(from)).transpose()?,
-        lease: has(LEASE).then(|| get_portion(from)).transpose()?,
-        calendar: has(CALENDAR).then(|| get_calendar(from)).transpose()?,
-        caller_limit: has(CALLER_LIMIT),
-        block_for: has(BLOCK_FOR).then(|| from.int().map(Micros)).transpose()?,
-        concurrency: has(CONCURRENCY),
-        untracked: has(UNTRACKED),
-        ..PolicyOptions::default()
-    };
-    let later = if has(LATER) { from.byte()? } else { 0 };
-    options.credits = later & CREDITS != 0;
-    (options.first_use, options.caller_window) = (later & FIRST_USE != 0, later & CALLER_WINDOW != 0);
-    options.record_usage = later & RECORD_USAGE != 0;
-    if later & ANCHOR != 0 {
-        let calendar = options.calendar.ok_or(DecodeError::OutOfBounds("an anchor without a calendar"))?;
-        options.calendar = Some(calendar.anchored(get_anchor(from)?));
-    }
-    let plans = if later & PLANS != 0 { from.count(11)? } else { 0 };
-    if plans > caps::PLANS_PER_POLICY {
+fn get_plans(from: &mut Reader<'_>) -> Result<Vec<PlanLimit>, DecodeError> {
+    let count = from.count(11)?;
+    if count > caps::PLANS_PER_POLICY {
         return Err(DecodeError::OutOfBounds("the number of a policy's plans"));
     }
-    for _ in 0..plans {
-        options.plans.push(PlanLimit::new(from.text("a plan")?, get_override(from)?));
-    }
-    if later & FINAL_AFTER != 0 {
-        options.final_after = Some(Micros(from.int()?));
-    }
-    if later & THIRD != 0 && from.flags(KEEP_USAGE, "a policy's options")? == KEEP_USAGE {
-        options.keep_usage = Some(Micros(from.int()?));
-    }
-    Ok(options)
+    (0..count).map(|_| Ok(PlanLimit::new(from.text("a plan")?, get_override(from)?))).collect()
 }
 
 fn put_calendar(out: &mut Vec<u8>, calendar: &Calendar) {
@@ -230,10 +219,32 @@ fn get_calendar(from: &mut Reader<'_>) -> Result<Calendar, DecodeError> {
     Calendar::with_rules(period, timezone, rules).map_err(|_| DecodeError::OutOfBounds("a calendar"))
 }
 
+fn put_portion(out: &mut Vec<u8>, portion: Portion) {
+    let (kind, value) = match portion {
+        Portion::Units(units) => (0, units),
+        Portion::Ppm(ppm) => (1, ppm.into()),
+    };
+    out.push(kind);
+    put_uint(out, value);
+}
+
 fn get_portion(from: &mut Reader<'_>) -> Result<Portion, DecodeError> {
     match from.byte()? {
         0 => Ok(Portion::Units(from.uint()?)),
         1 => Ok(Portion::Ppm(from.uint32("a fraction of a limit")?)),
         _ => Err(DecodeError::OutOfBounds("the kind of a portion")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn option_numbers_are_distinct_and_have_no_gap() {
+        let fields = option_fields().map(|field| field.number);
+        let mut numbers: Vec<u8> = fields.chain([CALENDAR, CONCURRENCY, ANCHOR, PLANS, FIRST_USE]).collect();
+        numbers.sort_unstable();
+        assert_eq!(numbers, Vec::from_iter(0..numbers.len() as u8));
     }
 }

@@ -1,13 +1,10 @@
-//! The encodings of policies without their options, and of a change to them. Every shard version has these.
+//! The encodings of the basic fields of policies, and of a change to them. Every shard version has these.
 
-#![allow(deprecated, reason = "policies are encoded in their stored form")]
-
-use super::fields::get_policy_id;
+use super::entry::{get_policy_ids, put_policy_ids};
 use super::{DecodeError, Reader, put_part, put_text};
 use crate::caps;
 use crate::ids::{PolicyId, PolicyVersion};
-use crate::policy::amendment::{Amendment, PolicyChange};
-use crate::policy::{Algorithm, Mode, OnFull, OnUnavailable, Policy, PolicyDef, PolicyDefs, PolicySet, PolicySpec};
+use crate::policy::{AlgorithmDef, Mode, OnFull, OnUnavailable, PolicyChange, PolicyDef, PolicyDefs};
 use crate::units::{Cost, Micros, Rate};
 use crate::varint::{put_int, put_uint};
 
@@ -16,66 +13,55 @@ pub(super) const INSTALL: u64 = 6;
 pub(super) const AMEND: u64 = 15;
 
 pub(crate) fn put_defs(out: &mut Vec<u8>, policies: &PolicyDefs) {
-    put_policy_set(out, policies.stored());
+    put_uint(out, policies.version().0);
+    put_policies(out, policies.as_slice());
 }
 
 pub(crate) fn get_defs(from: &mut Reader<'_>) -> Result<PolicyDefs, DecodeError> {
-    get_policy_set(from).map(PolicyDefs::from)
-}
-
-pub(crate) fn put_def(out: &mut Vec<u8>, policy: &PolicyDef) {
-    put_policy(out, &PolicySpec::from(policy));
-}
-
-pub(crate) fn get_def(from: &mut Reader<'_>) -> Result<PolicyDef, DecodeError> {
-    get_policy(from).map(PolicyDef::from)
+    Ok(PolicyDefs::in_stored_order(PolicyVersion(from.uint()?), get_policies(from)?))
 }
 
 /// Returns the kind of the command that holds `change`.
 pub(super) fn change_kind(change: &PolicyChange) -> u64 {
-    if matches!(change, PolicyChange::Install(_)) { INSTALL } else { AMEND }
+    if change.is_amendment() { AMEND } else { INSTALL }
 }
 
-pub(super) fn put_plain_change(out: &mut Vec<u8>, change: &PolicyChange) {
-    match change {
-        PolicyChange::Install(set) => put_policy_set(out, set),
-        PolicyChange::Amend { amendment, .. } => put_amendment(out, amendment),
+/// Appends `change` without its options.
+pub(super) fn put_basic_change(out: &mut Vec<u8>, change: &PolicyChange) {
+    if let Some(after) = change.after {
+        put_uint(out, after.0);
     }
+    put_uint(out, change.version.0);
+    if change.is_amendment() {
+        put_policy_ids(out, &change.removed);
+    }
+    put_policies(out, &change.basics);
 }
 
-pub(super) fn get_plain_change(kind: u64, from: &mut Reader<'_>) -> Result<PolicyChange, DecodeError> {
-    Ok(match kind {
-        INSTALL => PolicyChange::Install(get_policy_set(from)?.into()),
-        _ => PolicyChange::Amend { amendment: get_amendment(from)?, options: Vec::new() },
-    })
-}
-
-fn put_policy_set(out: &mut Vec<u8>, set: &PolicySet) {
-    put_uint(out, set.version.0);
-    put_policies(out, &set.policies);
-}
-
-fn get_policy_set(from: &mut Reader<'_>) -> Result<PolicySet, DecodeError> {
-    Ok(PolicySet { version: PolicyVersion(from.uint()?), policies: get_policies(from)? })
+pub(super) fn get_basic_change(kind: u64, from: &mut Reader<'_>) -> Result<PolicyChange, DecodeError> {
+    let after = if kind == AMEND { Some(PolicyVersion(from.uint()?)) } else { None };
+    let version = PolicyVersion(from.uint()?);
+    let removed = if kind == AMEND { get_policy_ids(from)? } else { Vec::new() };
+    Ok(PolicyChange { after, version, removed, basics: get_policies(from)?, options: Vec::new() })
 }
 
 /// Encodes each policy as a length-prefixed record.
-fn put_policies(out: &mut Vec<u8>, policies: &[Policy]) {
+fn put_policies(out: &mut Vec<u8>, policies: &[PolicyDef]) {
     put_uint(out, policies.len() as u64);
     for policy in policies {
-        put_part(out, |out| put_policy(out, policy));
+        put_part(out, |out| put_def(out, policy));
     }
 }
 
-fn get_policies(from: &mut Reader<'_>) -> Result<Vec<Policy>, DecodeError> {
+fn get_policies(from: &mut Reader<'_>) -> Result<Vec<PolicyDef>, DecodeError> {
     let count = from.count(8)?;
     if count > caps::POLICIES {
         return Err(DecodeError::OutOfBounds("the number of policies"));
     }
-    (0..count).map(|_| from.record(get_policy)).collect()
+    (0..count).map(|_| from.record(get_def)).collect()
 }
 
-fn put_policy(out: &mut Vec<u8>, policy: &Policy) {
+pub(crate) fn put_def(out: &mut Vec<u8>, policy: &PolicyDef) {
     put_uint(out, policy.id.0.into());
     put_text(out, &policy.name);
     put_algorithm(out, &policy.algorithm);
@@ -101,7 +87,7 @@ fn put_policy(out: &mut Vec<u8>, policy: &Policy) {
     put_text(out, &policy.description);
 }
 
-fn get_policy(from: &mut Reader<'_>) -> Result<Policy, DecodeError> {
+pub(crate) fn get_def(from: &mut Reader<'_>) -> Result<PolicyDef, DecodeError> {
     let id = PolicyId(from.uint32("a policy ID")?);
     let name = from.text("a policy's name")?.to_owned();
     let algorithm = get_algorithm(from)?;
@@ -128,16 +114,16 @@ fn get_policy(from: &mut Reader<'_>) -> Result<Policy, DecodeError> {
         _ => return Err(DecodeError::OutOfBounds("a policy's on_full")),
     };
     let description = from.text("a policy's description")?.to_owned();
-    Ok(Policy { id, name, algorithm, mode, max_cost, on_unavailable, on_full, description })
+    Ok(PolicyDef { id, mode, max_cost, on_unavailable, on_full, description, ..PolicyDef::new(name, algorithm) })
 }
 
-fn put_algorithm(out: &mut Vec<u8>, algorithm: &Algorithm) {
+fn put_algorithm(out: &mut Vec<u8>, algorithm: &AlgorithmDef) {
     let (kind, max, duration, units) = match *algorithm {
-        Algorithm::FixedWindow { limit, window } => (0, limit, window, None),
-        Algorithm::SlidingLog { limit, window } => (1, limit, window, None),
-        Algorithm::SlidingCounter { limit, window } => (2, limit, window, None),
-        Algorithm::TokenBucket { capacity, refill } => (3, capacity, refill.period, Some(refill.units)),
-        Algorithm::LeakyBucket { queue, rate } => (4, queue, rate.period, Some(rate.units)),
+        AlgorithmDef::FixedWindow { limit, window } | AlgorithmDef::FirstUseWindow { limit, window } | AlgorithmDef::CalendarWindow { limit, nominal_window: window, .. } => (0, limit, window, None),
+        AlgorithmDef::SlidingLog { limit, window } | AlgorithmDef::Concurrency { limit, ttl: window } => (1, limit, window, None),
+        AlgorithmDef::SlidingCounter { limit, window } => (2, limit, window, None),
+        AlgorithmDef::TokenBucket { capacity, refill } => (3, capacity, refill.period, Some(refill.units)),
+        AlgorithmDef::LeakyBucket { queue, rate } => (4, queue, rate.period, Some(rate.units)),
     };
     out.push(kind);
     put_uint(out, max);
@@ -147,34 +133,16 @@ fn put_algorithm(out: &mut Vec<u8>, algorithm: &Algorithm) {
     }
 }
 
-fn get_algorithm(from: &mut Reader<'_>) -> Result<Algorithm, DecodeError> {
+fn get_algorithm(from: &mut Reader<'_>) -> Result<AlgorithmDef, DecodeError> {
     let kind = from.byte()?;
     let max = from.uint()?;
     let window = Micros(from.int()?);
     Ok(match kind {
-        0 => Algorithm::FixedWindow { limit: max, window },
-        1 => Algorithm::SlidingLog { limit: max, window },
-        2 => Algorithm::SlidingCounter { limit: max, window },
-        3 => Algorithm::TokenBucket { capacity: max, refill: Rate { units: from.uint()?, period: window } },
-        4 => Algorithm::LeakyBucket { queue: max, rate: Rate { units: from.uint()?, period: window } },
+        0 => AlgorithmDef::FixedWindow { limit: max, window },
+        1 => AlgorithmDef::SlidingLog { limit: max, window },
+        2 => AlgorithmDef::SlidingCounter { limit: max, window },
+        3 => AlgorithmDef::TokenBucket { capacity: max, refill: Rate { units: from.uint()?, period: window } },
+        4 => AlgorithmDef::LeakyBucket { queue: max, rate: Rate { units: from.uint()?, period: window } },
         other => return Err(DecodeError::Version(other.into())),
     })
-}
-
-fn put_amendment(out: &mut Vec<u8>, amendment: &Amendment) {
-    put_uint(out, amendment.after.0);
-    put_uint(out, amendment.version.0);
-    put_uint(out, amendment.gone.len() as u64);
-    amendment.gone.iter().for_each(|policy| put_uint(out, policy.0.into()));
-    put_policies(out, &amendment.policies);
-}
-
-fn get_amendment(body: &mut Reader<'_>) -> Result<Amendment, DecodeError> {
-    let (after, version) = (PolicyVersion(body.uint()?), PolicyVersion(body.uint()?));
-    let count = body.count(1)?;
-    if count > caps::POLICIES {
-        return Err(DecodeError::OutOfBounds("the number of removed policies"));
-    }
-    let gone = (0..count).map(|_| get_policy_id(body)).collect::<Result<_, _>>()?;
-    Ok(Amendment { after, version, gone, policies: get_policies(body)? })
 }

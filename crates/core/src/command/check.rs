@@ -1,8 +1,7 @@
 //! One form for all commands that evaluate a check.
 //!
-//! [`ShardCommand`] has five variants for them, which programs match on and the log encodes differently. Other
-//! code builds them with [`ShardCommand::from_check`], and reads them as a [`CheckCommand`]. Only the fast paths match on
-//! the plain variant.
+//! [`ShardCommand::Check`] is the usual check, on which the fast paths match. [`ShardCommand::GeneralCheck`] is any other.
+//! [`ShardCommand::from_check`] builds either, and a [`CheckCommand`] reads either.
 
 use super::{Check, ShardCommand};
 use crate::floor::Floor;
@@ -12,17 +11,12 @@ use crate::version::ShardVersion;
 /// A pattern for the commands that are a [`CheckCommand`].
 macro_rules! any_check {
     () => {
-        ShardCommand::Check(_)
-            | ShardCommand::Reserve { .. }
-            | ShardCommand::Lease { .. }
-            | ShardCommand::CheckWithLimits { .. }
-            | ShardCommand::CheckWithOptions { .. }
+        ShardCommand::Check(_) | ShardCommand::GeneralCheck { .. }
     };
 }
 pub(crate) use any_check;
 
-/// The optional members of one limit of a call. Not part of the stable API.
-#[doc(hidden)]
+/// The optional members of one limit of a call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LimitOptions {
     /// The caller's limit. Of several for one key, the smallest counts.
@@ -36,19 +30,20 @@ pub struct LimitOptions {
 }
 
 impl LimitOptions {
+    /// Returns whether no member is set.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.limit.is_none() && self.window.is_none() && !self.needs_version_5()
+        self.limit.is_none() && self.window.is_none() && !self.has_floor_or_fixed()
     }
 
+    /// Returns whether the limit has a floor or is a fixed part.
     #[inline]
-    pub fn needs_version_5(&self) -> bool {
+    pub fn has_floor_or_fixed(&self) -> bool {
         !self.floor.is_none() || self.is_fixed
     }
 }
 
-/// The way in which a granted check is charged. Not part of the stable API.
-#[doc(hidden)]
+/// The way in which a granted check is charged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckKind {
     /// A check or a peek.
@@ -70,69 +65,50 @@ impl CheckKind {
     }
 }
 
-/// A check, peek, reservation or lease. Not part of the stable API.
-#[doc(hidden)]
+/// A check, peek, reservation or lease.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckCommand<'a> {
     check: &'a Check,
     kind: CheckKind,
-    options: StoredOptions<'a>,
-}
-
-/// The form in which a command holds the options of its limits.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum StoredOptions<'a> {
-    None,
-    /// `windows` is empty if no limit has one.
-    Columns {
-        limits: &'a [Option<u64>],
-        windows: &'a [Option<Micros>],
-    },
-    Rows(&'a [LimitOptions]),
+    options: &'a [LimitOptions],
 }
 
 impl ShardCommand {
-    /// Returns the command of the lowest version that evaluates `check`. `options` is empty, or has one element for each
-    /// of the check's limits.
+    /// Returns the command that evaluates `check`. `options` is empty, or has one element for each of the check's limits.
     ///
     /// # Panics
-    /// Panics if a lease has options.
-    #[doc(hidden)]
+    /// Panics if a lease has options, or if there are more or fewer options than limits.
     pub fn from_check(check: Check, kind: CheckKind, options: &[LimitOptions]) -> ShardCommand {
         if options.iter().all(LimitOptions::is_empty) {
             return match kind {
                 CheckKind::Check => Self::Check(check),
-                CheckKind::Reserve(ttl) => Self::Reserve { check, ttl },
-                CheckKind::Lease(ttl) => Self::Lease { check, ttl },
+                _ => Self::GeneralCheck { check, kind, options: Vec::new() },
             };
         }
         assert!(!matches!(kind, CheckKind::Lease(_)), "a lease has no options");
-        if options.iter().any(LimitOptions::needs_version_5) {
-            return Self::CheckWithOptions { check, options: options.to_vec(), ttl: kind.ttl() };
-        }
-        let limits = options.iter().map(|options| options.limit).collect();
-        let has_windows = options.iter().any(|options| options.window.is_some());
-        let windows = if has_windows { options.iter().map(|options| options.window).collect() } else { Vec::new() };
-        Self::CheckWithLimits { check, limits, windows, ttl: kind.ttl() }
+        assert_eq!(options.len(), check.limits.len(), "each limit has its options");
+        Self::GeneralCheck { check, kind, options: options.to_vec() }
+    }
+
+    /// Returns a reservation, whose charges can be settled for `ttl`: at most
+    /// [`caps::RESERVATION`](crate::caps::RESERVATION).
+    pub fn reserve(check: Check, ttl: Micros) -> ShardCommand {
+        Self::from_check(check, CheckKind::Reserve(ttl), &[])
+    }
+
+    /// Returns a reservation that a client spends locally. It is refused for a key with an override.
+    pub fn lease(check: Check, ttl: Micros) -> ShardCommand {
+        Self::from_check(check, CheckKind::Lease(ttl), &[])
     }
 
     /// Returns the command as a check, if it is one. It does not look into an idempotent or named command.
-    #[doc(hidden)]
     #[inline]
     pub fn as_check(&self) -> Option<CheckCommand<'_>> {
-        let (check, kind, options) = match self {
-            Self::Check(check) => (check, CheckKind::Check, StoredOptions::None),
-            Self::Reserve { check, ttl } => (check, CheckKind::Reserve(*ttl), StoredOptions::None),
-            Self::Lease { check, ttl } => (check, CheckKind::Lease(*ttl), StoredOptions::None),
-            Self::CheckWithLimits { check, limits, windows, ttl } => {
-                (check, ttl.map_or(CheckKind::Check, CheckKind::Reserve), StoredOptions::Columns { limits, windows })
-            }
-            Self::CheckWithOptions { check, options, ttl } => {
-                (check, ttl.map_or(CheckKind::Check, CheckKind::Reserve), StoredOptions::Rows(options))
-            }
-            _ => return None,
-        };
-        Some(CheckCommand { check, kind, options })
+        match self {
+            Self::Check(check) => Some(CheckCommand::plain(check)),
+            Self::GeneralCheck { check, kind, options } => Some(CheckCommand { check, kind: *kind, options }),
+            _ => None,
+        }
     }
 
     /// Like [`as_check`](Self::as_check), for a command that matches [`any_check`].
@@ -142,71 +118,45 @@ impl ShardCommand {
     }
 
     /// Returns the command as a check or peek that a leader can answer before its commit, if it is one.
-    #[doc(hidden)]
     #[inline]
     pub fn early_check(&self) -> Option<CheckCommand<'_>> {
         self.as_check().filter(CheckCommand::can_be_early)
-    }
-
-    /// Returns the check and its caller-supplied limits, if this is a check or peek that a leader can answer before its
-    /// commit. The limits are empty if the caller supplies none, and if the check has a floor.
-    #[inline]
-    pub fn as_early_check(&self) -> Option<(&Check, &[Option<u64>])> {
-        let CheckCommand { check, options, .. } = self.early_check()?;
-        Some((check, if let StoredOptions::Columns { limits, .. } = options { limits } else { &[] }))
     }
 }
 
 impl<'a> CheckCommand<'a> {
     /// Returns a check or peek without options.
     #[inline]
-    pub(crate) fn plain(check: &'a Check) -> Self {
-        CheckCommand { check, kind: CheckKind::Check, options: StoredOptions::None }
+    pub fn plain(check: &'a Check) -> Self {
+        CheckCommand { check, kind: CheckKind::Check, options: &[] }
     }
 
+    /// Returns the limits, and whether they are charged.
     #[inline]
     pub fn check(&self) -> &'a Check {
         self.check
     }
 
+    /// Returns the way in which a grant is charged.
     #[inline]
     pub fn kind(&self) -> CheckKind {
         self.kind
     }
 
+    /// Returns whether the limits have options.
     #[inline]
     pub fn has_options(&self) -> bool {
-        !matches!(self.options, StoredOptions::None)
+        !self.options.is_empty()
     }
 
     /// Returns the options of the limit at index `at`.
     pub fn options(&self, at: usize) -> LimitOptions {
-        let mut options = LimitOptions::default();
-        match self.options {
-            StoredOptions::None => {}
-            StoredOptions::Columns { limits, windows } => {
-                options.limit = limits.get(at).copied().flatten();
-                options.window = windows.get(at).copied().flatten();
-            }
-            StoredOptions::Rows(rows) => options = rows.get(at).copied().unwrap_or_default(),
-        }
-        options
+        self.options.get(at).copied().unwrap_or_default()
     }
 
-    /// Returns the options as the log must store them, even if they are not [well-formed](Self::is_well_formed).
-    pub(crate) fn stored_options(&self) -> StoredOptions<'a> {
+    /// Returns the options of each limit, or nothing if there are none.
+    pub(crate) fn all_options(&self) -> &'a [LimitOptions] {
         self.options
-    }
-
-    /// Returns whether there are as many options as limits.
-    #[inline]
-    pub(crate) fn is_well_formed(&self) -> bool {
-        let count = self.check.limits.len();
-        match self.options {
-            StoredOptions::None => true,
-            StoredOptions::Columns { limits, windows } => limits.len() == count && [0, count].contains(&windows.len()),
-            StoredOptions::Rows(rows) => rows.len() == count,
-        }
     }
 
     /// Returns whether the command may be made idempotent, or be given the text of its keys.
@@ -215,33 +165,28 @@ impl<'a> CheckCommand<'a> {
     }
 
     #[inline]
+    pub(crate) fn has_windows(&self) -> bool {
+        self.options.iter().any(|options| options.window.is_some())
+    }
+
+    #[inline]
     pub(crate) fn can_be_early(&self) -> bool {
-        let has_windows = match self.options {
-            StoredOptions::None => false,
-            StoredOptions::Columns { windows, .. } => !windows.is_empty(),
-            StoredOptions::Rows(rows) => rows.iter().any(|options| options.window.is_some()),
-        };
-        self.kind == CheckKind::Check && !has_windows && self.is_well_formed()
+        self.kind == CheckKind::Check && !self.has_windows()
     }
 
     #[inline]
     pub(crate) fn min_version(&self) -> ShardVersion {
         match (self.options, self.kind) {
-            (StoredOptions::None, CheckKind::Check | CheckKind::Reserve(_)) => ShardVersion::FIRST,
-            (StoredOptions::None, CheckKind::Lease(_)) => ShardVersion::ESCROW,
-            (StoredOptions::Columns { windows: [], .. }, _) => ShardVersion::ESCROW,
-            (StoredOptions::Columns { .. }, _) => ShardVersion::SHARES,
-            (StoredOptions::Rows(_), _) => ShardVersion::FLOORS,
+            ([], CheckKind::Check | CheckKind::Reserve(_)) => ShardVersion::FIRST,
+            (options, _) if options.iter().any(LimitOptions::has_floor_or_fixed) => ShardVersion::V5,
+            _ if self.has_windows() => ShardVersion::V4,
+            _ => ShardVersion::V3,
         }
     }
 
     /// Returns an upper bound on the encoded size of the options.
     pub(super) fn max_options_bytes(&self) -> usize {
-        match self.options {
-            StoredOptions::None => 0,
-            StoredOptions::Columns { limits, .. } => 22 * limits.len(),
-            StoredOptions::Rows(rows) => 36 * rows.len(),
-        }
+        36 * self.options.len()
     }
 }
 
@@ -262,13 +207,13 @@ mod tests {
         for (kind, options, version, is_early) in [
             (CheckKind::Check, [none, none], ShardVersion::FIRST, true),
             (CheckKind::Reserve(Micros(5)), [none, none], ShardVersion::FIRST, false),
-            (CheckKind::Lease(Micros(5)), [none, none], ShardVersion::ESCROW, false),
-            (CheckKind::Check, [none, limited], ShardVersion::ESCROW, true),
-            (CheckKind::Reserve(Micros(5)), [limited, none], ShardVersion::ESCROW, false),
-            (CheckKind::Check, [windowed, limited], ShardVersion::SHARES, false),
-            (CheckKind::Check, [none, floored], ShardVersion::FLOORS, true),
-            (CheckKind::Check, [windowed, floored], ShardVersion::FLOORS, false),
-            (CheckKind::Reserve(Micros(5)), [fixed, floored], ShardVersion::FLOORS, false),
+            (CheckKind::Lease(Micros(5)), [none, none], ShardVersion::V3, false),
+            (CheckKind::Check, [none, limited], ShardVersion::V3, true),
+            (CheckKind::Reserve(Micros(5)), [limited, none], ShardVersion::V3, false),
+            (CheckKind::Check, [windowed, limited], ShardVersion::V4, false),
+            (CheckKind::Check, [none, floored], ShardVersion::V5, true),
+            (CheckKind::Check, [windowed, floored], ShardVersion::V5, false),
+            (CheckKind::Reserve(Micros(5)), [fixed, floored], ShardVersion::V5, false),
         ] {
             let command = ShardCommand::from_check(check.clone(), kind, &options);
             assert_eq!((command.min_version(), command.early_check().is_some()), (version, is_early), "{command:?}");

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use super::ShardCommand;
 use crate::answer::Receipt;
 use crate::caps;
-use crate::compat::command::ReleasedItem;
 use crate::digest::{Hash, Part};
 use crate::units::{Micros, Stamp};
 use crate::version::ShardVersion;
@@ -49,7 +48,7 @@ pub enum Retention {
     /// A handle, kept until this time and refused from then on, so that it never works twice.
     Handle(Stamp),
     /// A request ID, kept for this long after its first answer. Then it counts as new. Needs
-    /// [`ShardVersion::REQUEST_IDS`].
+    /// version 5.
     #[non_exhaustive]
     KeyFor(Micros),
 }
@@ -88,7 +87,7 @@ impl RecordClass {
 }
 
 /// The effect of a command on the attempts of its request ID, each of which has a random number. Needs
-/// [`ShardVersion::HOLDERS`]. Not part of the stable API.
+/// version 7. Not part of the stable API.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -104,7 +103,7 @@ pub enum AttemptStep {
 }
 
 /// The owner of an idempotency record, and its link to a *follow-up*: the record of the one command that corrects a
-/// grant, or that decides a claimed request. Needs [`ShardVersion::SHARES`].
+/// grant, or that decides a claimed request. Needs version 4.
 ///
 /// The shard reserves a follow-up's memory together with the grant, and names it by the grant's receipt. So the
 /// correction cannot fail for lack of memory, and happens once whatever ID its sender derives for it.
@@ -200,7 +199,6 @@ pub struct Idempotent {
     key: IdempotencyKey,
     command: Option<ShardCommand>,
     pub(super) options: Option<RecordOptions>,
-    pub(crate) released: ReleasedItem,
 }
 
 impl IdempotencyKey {
@@ -230,27 +228,20 @@ impl Idempotent {
 
     pub(super) fn min_version(&self) -> ShardVersion {
         let own = match &self.options {
-            Some(options) if options.attempt.is_some() => ShardVersion::HOLDERS,
-            _ if self.is_request() => ShardVersion::REQUEST_IDS,
+            Some(options) if options.attempt.is_some() => ShardVersion::V7,
+            _ if self.is_request() => ShardVersion::V5,
             Some(options) if options.skips_denial || options.provisional || options.class != RecordClass::Grant => {
-                ShardVersion::REQUEST_IDS
+                ShardVersion::V5
             }
-            Some(options) if options.is_rollback => ShardVersion::SUBSCRIPTIONS,
-            Some(_) => ShardVersion::SHARES,
-            None => ShardVersion::ESCROW,
+            Some(options) if options.is_rollback => ShardVersion::V5,
+            Some(_) => ShardVersion::V4,
+            None => ShardVersion::V3,
         };
         self.command().map_or(own, |command| command.min_version().max(own))
     }
 
-    /// Makes a check pin its charge, instead of holding it.
-    pub(super) fn drop_hold(&mut self) {
-        if let Some(options) = &mut self.options {
-            options.attempt.take_if(|step| matches!(step, AttemptStep::Hold(_) | AttemptStep::HoldOrMoveOn(_)));
-        }
-    }
-
     pub(super) fn new(key: IdempotencyKey, command: Option<ShardCommand>) -> Self {
-        Idempotent { key, command, options: None, released: ReleasedItem::default() }
+        Idempotent { key, command, options: None }
     }
 
     /// Returns the options of the record, if it has any.
@@ -269,7 +260,6 @@ impl Idempotent {
     }
 
     pub(super) fn command_mut(&mut self) -> Option<&mut ShardCommand> {
-        self.released = ReleasedItem::default();
         self.command.as_mut()
     }
 }

@@ -10,7 +10,7 @@ mod shard_command;
 use smallvec::SmallVec;
 
 pub use self::check::{CheckCommand, CheckKind, LimitOptions};
-pub(crate) use self::check::{StoredOptions, any_check};
+pub(crate) use self::check::any_check;
 pub use self::credits::{Credit, CreditChange, Credited, Expiry};
 pub(crate) use self::idempotency::follow_up_id;
 pub use self::idempotency::{AttemptStep, IdempotencyKey, Idempotent, RecordClass, RecordOptions, Retention};
@@ -19,9 +19,6 @@ pub use self::plans::{Assign, Erase, Named};
 pub use self::rollback::Rollback;
 pub use self::shard_command::ShardCommand;
 use crate::caps;
-#[allow(deprecated)]
-#[doc(hidden)]
-pub use crate::compat::command::{Batch, Command, CommandGroup, Group};
 use crate::ids::{PolicyId, Sequence, SessionId};
 use crate::key::Fingerprint;
 use crate::units::{Cost, Micros};
@@ -193,11 +190,11 @@ impl CommandList {
     }
 
     /// Returns whether the list can be an [early step](crate::ShardStep::early) in a shard of `version`: its commands
-    /// are basic, or from [`ShardVersion::SHARES`] on checks with caller-supplied limits, or with floors.
+    /// are basic, or from version 4 on checks with caller-supplied limits, or with floors.
     #[inline]
     pub fn can_be_early(&self, version: ShardVersion) -> bool {
         let is_early = |command: &ShardCommand| {
-            version >= command.min_version().max(ShardVersion::SHARES) && command.early_check().is_some()
+            version >= command.min_version().max(ShardVersion::V4) && command.early_check().is_some()
         };
         self.commands.iter().all(|(_, command)| command.min_version() == ShardVersion::FIRST || is_early(command))
     }

@@ -7,11 +7,11 @@ use smallvec::SmallVec;
 use super::Retention;
 use super::idempotency::{IdempotencyKey, Idempotent, RecordOptions};
 use super::plans::{Assign, AssignKind, Erase, Named};
-use super::{Bounds, Charge, Check, Credit, LimitOptions, Resize, Rollback, any_check};
+use super::{Bounds, Charge, Check, CheckKind, Credit, LimitOptions, Resize, Rollback, any_check};
 use crate::ids::{PolicyId, Position, SessionId};
 use crate::key::Fingerprint;
 use crate::policy::Override;
-use crate::policy::amendment::PolicyChange;
+use crate::policy::PolicyChange;
 use crate::units::{Cost, Micros, Stamp};
 use crate::version::ShardVersion;
 
@@ -21,7 +21,7 @@ use crate::version::ShardVersion;
 /// use quorate_core::{Fingerprint, PolicyId, ShardCommand, ShardVersion};
 /// let adjust = ShardCommand::Adjust { policy: PolicyId(1), key: Fingerprint::default(), units: -5, window: None };
 /// assert!(adjust.may_restore_allowance());
-/// assert_eq!((ShardCommand::Tick.min_version(), adjust.min_version()), (ShardVersion::FIRST, ShardVersion::ESCROW));
+/// assert_eq!((ShardCommand::Tick.min_version(), adjust.min_version()), (ShardVersion::FIRST, ShardVersion::V3));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -38,13 +38,6 @@ pub enum ShardCommand {
         at: Stamp,
         /// The charges to undo.
         charges: SmallVec<[Charge; 1]>,
-    },
-    /// A check whose charges can be settled until the reservation expires.
-    Reserve {
-        /// The check to evaluate and charge.
-        check: Check,
-        /// The time until the unsettled reservation expires; at most [`caps::RESERVATION`](crate::caps::RESERVATION).
-        ttl: Micros,
     },
     /// Corrects a reservation to the cost that was actually used.
     Settle {
@@ -69,7 +62,7 @@ pub enum ShardCommand {
     /// Changes the policies, unless the result is no newer than the installed set. It removes all options, so a change
     /// that involves any needs [`ShardEntry::Policies`](crate::ShardEntry::Policies).
     ChangePolicies(PolicyChange),
-    /// Opens a session with the next ID, regardless of the Raft term. Appears only in logs written by older builds.
+    /// Opens a session with the next ID, regardless of the Raft term. Only old logs have it.
     OpenNextSession,
     /// Closes a session when its client shuts down cleanly.
     CloseSession(SessionId),
@@ -77,24 +70,15 @@ pub enum ShardCommand {
     Bounds(Bounds),
     /// Opens a session with an ID from a range that belongs to the current Raft term.
     OpenSession,
-    /// A check, a peek or a reservation with caller-supplied limits or windows. Answers with a decision.
-    CheckWithLimits {
+    /// A reservation, a lease, or a check with options. [`from_check`](Self::from_check) creates it.
+    #[non_exhaustive]
+    GeneralCheck {
         /// The check to evaluate.
         check: Check,
-        /// The caller's limit, if any, for each of the check's limits. Of several for one key, the smallest counts.
-        limits: Vec<Option<u64>>,
-        /// The caller's window, if any, for each of the check's limits. Empty if there is none. Of several for one key,
-        /// the longest counts.
-        windows: Vec<Option<Micros>>,
-        /// The time to live if the check is a reservation.
-        ttl: Option<Micros>,
-    },
-    /// A reservation that a client spends locally. Refused for a key with an override.
-    Lease {
-        /// The check to evaluate and charge.
-        check: Check,
-        /// The time until the unsettled reservation expires.
-        ttl: Micros,
+        /// The way in which a grant is charged.
+        kind: CheckKind,
+        /// The options of each of the check's limits, or nothing.
+        options: Vec<LimitOptions>,
     },
     /// Records usage after the fact, or gives it back. Answers with a granted decision that holds the key's status
     /// afterwards.
@@ -161,17 +145,6 @@ pub enum ShardCommand {
         policy: PolicyId,
         /// The key to reset.
         key: Fingerprint,
-    },
-    /// A check, a peek or a reservation with floors or fixed parts. Answers with a decision.
-    #[non_exhaustive]
-    CheckWithOptions {
-        /// The check to evaluate.
-        check: Check,
-        /// The options of each of the check's limits.
-        #[doc(hidden)]
-        options: Vec<LimitOptions>,
-        /// The time to live if the check is a reservation.
-        ttl: Option<Micros>,
     },
     /// Blocks a key under an enforced policy, unless it is blocked for longer already. Answers like
     /// [`Adjust`](Self::Adjust), with the rest of the key's block, if any, as the limit's `retry_after`.
@@ -291,47 +264,22 @@ impl ShardCommand {
             Self::Tick | Self::Refund { .. } | Self::Settle { .. } => ShardVersion::FIRST,
             Self::Reset { .. } | Self::ChangePolicies(_) | Self::Bounds(_) => ShardVersion::FIRST,
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => ShardVersion::FIRST,
-            Self::Adjust { window: Some(_), .. } => ShardVersion::SHARES,
-            Self::SetOverride { value, .. } if value.anchor.is_some() => ShardVersion::SHARES,
-            Self::Assign(assign) if assign.kind != AssignKind::Event => ShardVersion::SYNC,
-            Self::Erase(_) => ShardVersion::SYNC,
-            Self::Rollback(_) => ShardVersion::ROLLBACKS,
-            Self::Assign(assign) if !assign.patterns.is_empty() => ShardVersion::SCOPED_REMOVALS,
-            Self::Assign(assign) if assign.change.has_options() => ShardVersion::SUBSCRIPTIONS,
-            Self::Clear { .. } => ShardVersion::SUBSCRIPTIONS,
-            Self::Block { .. } => ShardVersion::FLOORS,
-            Self::Credit(credit) if credit.change.void_units.is_some() => ShardVersion::PARTIAL_VOIDS,
-            Self::Credit(_) | Self::Unblock { .. } => ShardVersion::CREDITS,
-            Self::Assign(_) | Self::Named(_) => ShardVersion::SHARES,
-            Self::Adjust { .. } | Self::Renew { .. } => ShardVersion::ESCROW,
-            Self::ResetAndCount { .. } | Self::SetOverride { .. } | Self::RemoveOverride { .. } => ShardVersion::ESCROW,
-            Self::Resize(_) => ShardVersion::REQUEST_IDS,
+            Self::Adjust { window: Some(_), .. } => ShardVersion::V4,
+            Self::SetOverride { value, .. } if value.anchor.is_some() => ShardVersion::V4,
+            Self::Assign(assign) if assign.kind != AssignKind::Event => ShardVersion::V6,
+            Self::Erase(_) => ShardVersion::V6,
+            Self::Rollback(_) => ShardVersion::V7,
+            Self::Assign(assign) if !assign.patterns.is_empty() => ShardVersion::V6,
+            Self::Assign(assign) if assign.change.has_options() => ShardVersion::V5,
+            Self::Clear { .. } => ShardVersion::V5,
+            Self::Block { .. } => ShardVersion::V5,
+            Self::Credit(credit) if credit.change.void_units.is_some() => ShardVersion::V7,
+            Self::Credit(_) | Self::Unblock { .. } => ShardVersion::V6,
+            Self::Assign(_) | Self::Named(_) => ShardVersion::V4,
+            Self::Adjust { .. } | Self::Renew { .. } => ShardVersion::V3,
+            Self::ResetAndCount { .. } | Self::SetOverride { .. } | Self::RemoveOverride { .. } => ShardVersion::V3,
+            Self::Resize(_) => ShardVersion::V5,
             Self::Idempotent(command) => command.min_version(),
-        }
-    }
-
-    /// Replaces a lease or a counting reset by the command that serves for it at [`ShardVersion::FIRST`].
-    pub fn downgrade(&mut self) {
-        match self {
-            Self::Lease { check, ttl } => *self = Self::Reserve { check: std::mem::take(check), ttl: *ttl },
-            Self::ResetAndCount { policy, key } | Self::Clear { policy, key } => {
-                *self = Self::Reset { policy: *policy, key: *key }
-            }
-            _ => {}
-        }
-    }
-
-    /// Like [`downgrade`](Self::downgrade), as far as a shard of `version` needs it.
-    #[doc(hidden)]
-    pub fn downgrade_to(&mut self, version: ShardVersion) {
-        match *self {
-            Self::Rollback(ref rollback) if version < ShardVersion::ROLLBACKS => *self = rollback.refund.clone(),
-            Self::Idempotent(ref mut command) if version < ShardVersion::HOLDERS => command.drop_hold(),
-            _ if version == ShardVersion::FIRST => self.downgrade(),
-            Self::Clear { policy, key } if version < ShardVersion::SUBSCRIPTIONS => {
-                *self = Self::ResetAndCount { policy, key }
-            }
-            _ => {}
         }
     }
 
@@ -380,7 +328,8 @@ impl ShardCommand {
     #[inline]
     pub fn max_encoded_bytes(&self) -> usize {
         match self {
-            Self::Check(check) | Self::Reserve { check, .. } => 32 + 32 * check.limits.len(),
+            Self::Check(check) => 32 + 32 * check.limits.len(),
+            Self::GeneralCheck { check, kind: CheckKind::Reserve(_), options } if options.is_empty() => 32 + 32 * check.limits.len(),
             Self::Refund { charges, .. } => 48 + 56 * charges.len(),
             Self::Settle { charges, .. } => 64 + 64 * charges.len(),
             _ if self.min_version() == ShardVersion::FIRST => 48,

@@ -141,7 +141,7 @@ impl<'a> EffectiveLimit<'a> {
             (answer.limit, answer.remaining) = (u64::MAX, u64::MAX);
         }
         if (status.remaining == 0 || is_only_counted)
-            && self.version >= ShardVersion::SHARES
+            && self.version.rules().shares
             && self.policy.algorithm.reports_used()
         {
             answer.mark = answer.mark_for(self.used_units(state, t));
@@ -168,7 +168,7 @@ impl<'a> EffectiveLimit<'a> {
 
     /// Returns the reason why `state` denies `cost`, unless that follows from the answer's numbers.
     pub(super) fn stated_reason(&self, state: &State, cost: Cost, t: Stamp) -> Option<DenialReason> {
-        if self.version < ShardVersion::DENIAL_REASONS {
+        if !self.version.rules().denial_reasons {
             return None;
         }
         if state.blocked_until(t).is_some() {
@@ -300,7 +300,7 @@ impl<'a> EffectiveLimit<'a> {
         self.debug_assert_total(state, t, total, units);
         // A later refund may take the last units while other charges remain. A reset must still void those.
         let may_end_early =
-            units < 0 && t < before && (algorithm.is_first_use() || self.version >= ShardVersion::KEPT_BOUNDARIES);
+            units < 0 && t < before && (algorithm.is_first_use() || self.version.rules().kept_boundaries);
         if may_end_early || state.usage().recovered_at(&algorithm).max(t) < before {
             let annotated = state.annotate();
             annotated.refundable_until = annotated.refundable_until.max(before);

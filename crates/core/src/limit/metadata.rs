@@ -97,7 +97,7 @@ impl StateWithMetadata {
     ) {
         let old = self.algorithm(base);
         self.overridden = value;
-        let keep_for = (version >= ShardVersion::KEPT_BOUNDARIES).then(|| base.refundable_for(old.size()));
+        let keep_for = (version.rules().kept_boundaries).then(|| base.refundable_for(old.size()));
         self.change_numbers((&old, &self.algorithm(base)), t, void, keep_for);
     }
 

@@ -21,7 +21,6 @@ pub enum AlgorithmDef {
         window: Micros,
     },
     /// A fixed window that follows a calendar. [`calendar_window`](Self::calendar_window) creates it.
-    #[non_exhaustive]
     CalendarWindow {
         /// The units per window: 0 to 10^12.
         limit: u64,
@@ -30,7 +29,7 @@ pub enum AlgorithmDef {
         /// The window that a client without calendars sees. It affects no decision.
         nominal_window: Micros,
     },
-    /// A fixed window that starts with a key's first charge, like a counter with an expiry. It needs cluster version 4.
+    /// A fixed window that starts with a key's first charge, like a counter with an expiry.
     FirstUseWindow {
         /// The units per window: 0 to 10^12.
         limit: u64,

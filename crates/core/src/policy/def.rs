@@ -1,4 +1,4 @@
-//! A policy, and the table of its fields. The table drives parsing, writing and listings.
+//! A policy, and the table of its fields. The table drives parsing, writing, listings and the encoding of options.
 
 use super::SettingValue::{self, Count, Duration, Flag, Share, Text};
 use super::calendar::WEEKDAYS;
@@ -49,40 +49,43 @@ pub struct PolicyDef {
     pub track_keys: bool,
     /// Whether shards keep each key's text and the totals of its ended windows, so that usage can be listed.
     pub record_usage: bool,
-    /// The time after its end for which a recorded window can still be corrected: at most a day. It needs cluster version 5.
+    /// The time after its end for which a recorded window can still be corrected: at most a day.
     pub final_after: Option<Micros>,
-    /// Whether keys may hold prepaid units, which they spend beyond their limit. It needs cluster version 6.
+    /// Whether keys may hold prepaid units, which they spend beyond their limit.
     pub credits: bool,
-    /// The time after their end for which a key keeps its totals: at most 400 days. It needs cluster version 6.
+    /// The time after their end for which a key keeps its totals: at most 400 days.
     pub keep_usage: Option<Micros>,
     /// The numbers of the plans that name this policy, in the order of the plans' names.
     pub plans: Vec<PlanLimit>,
 }
 
+/// The default of each field.
+pub(crate) const DEFAULTS: PolicyDef = PolicyDef {
+    id: PolicyId(0),
+    name: String::new(),
+    algorithm: AlgorithmDef::FixedWindow { limit: 0, window: Micros(0) },
+    mode: Mode::Enforce,
+    max_cost: None,
+    on_unavailable: OnUnavailable::FailClosed,
+    on_full: OnFull::Refuse,
+    description: String::new(),
+    escrow: None,
+    lease: None,
+    caller_limit: false,
+    caller_window: false,
+    block_for: None,
+    track_keys: true,
+    record_usage: false,
+    final_after: None,
+    credits: false,
+    keep_usage: None,
+    plans: Vec::new(),
+};
+
 impl PolicyDef {
     /// Creates an enforced policy with all other settings at their defaults.
     pub fn new(name: impl Into<String>, algorithm: AlgorithmDef) -> Self {
-        PolicyDef {
-            id: PolicyId(0),
-            name: name.into(),
-            algorithm,
-            mode: Mode::default(),
-            max_cost: None,
-            on_unavailable: OnUnavailable::default(),
-            on_full: OnFull::default(),
-            description: String::new(),
-            escrow: None,
-            lease: None,
-            caller_limit: false,
-            caller_window: false,
-            block_for: None,
-            track_keys: true,
-            record_usage: false,
-            final_after: None,
-            credits: false,
-            keep_usage: None,
-            plans: Vec::new(),
-        }
+        PolicyDef { name: name.into(), algorithm, ..DEFAULTS }
     }
 
     /// Returns the policy with this ID.
@@ -131,8 +134,7 @@ impl PolicyDef {
         FIELDS.iter().map(|row| (row.name, (row.show)(self)))
     }
 
-    /// Returns the options that differ from their defaults. Options are the fields that need cluster version 3 or later, apart
-    /// from the parameters of an algorithm.
+    /// Returns the options that differ from their defaults, apart from those that are parameters of an algorithm.
     pub fn options(&self) -> impl Iterator<Item = (&'static str, SettingValue)> {
         self.written(Row::is_option).map(|(row, value)| (row.name, value))
     }
@@ -161,15 +163,83 @@ pub(super) struct Row {
 pub(super) enum Role {
     /// The algorithm or one of its parameters, which are read together.
     Parameter,
-    /// A setting that every release has.
+    /// A [basic](PolicyDef::basic) field.
     Basic(Read),
-    /// A setting that needs cluster version 3 or later.
-    Option(Read),
+    /// An option that is one field of [`PolicyDef`].
+    Option(OptionField),
+    /// The plans, which a file has in tables of their own.
+    Plans,
+}
+
+/// The storage of an option.
+#[derive(Clone, Copy)]
+pub(crate) struct OptionField {
+    /// The option's permanent number in `codec::options`.
+    pub(crate) number: u8,
+    /// The first shard version that has the option.
+    pub(crate) since: u32,
+    pub(crate) slot: Slot,
+}
+
+/// An option's field, by its type.
+#[derive(Clone, Copy)]
+pub(crate) enum Slot {
+    Flag(Accessor<bool>),
+    Duration(Accessor<Option<Micros>>),
+    Portion(Accessor<Option<Portion>>),
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Accessor<T> {
+    pub(crate) get: fn(&PolicyDef) -> T,
+    pub(crate) set: fn(&mut PolicyDef, T),
+}
+
+impl Slot {
+    fn show(self, policy: &PolicyDef) -> Option<SettingValue> {
+        match self {
+            Slot::Flag(field) => Some(Flag((field.get)(policy))),
+            Slot::Duration(field) => (field.get)(policy).map(Duration),
+            Slot::Portion(field) => (field.get)(policy).filter(|it| !it.is_zero()).map(SettingValue::Portion),
+        }
+    }
+
+    /// Sets the field from a policy file, in which 0 means none.
+    pub(super) fn read(self, given: Given<'_>, policy: &mut PolicyDef) -> Result<(), Rejection> {
+        match self {
+            Slot::Flag(field) => (field.set)(policy, given.boolean()?),
+            Slot::Duration(field) => (field.set)(policy, Some(given.duration()?).filter(|it| it.0 != 0)),
+            Slot::Portion(field) => (field.set)(policy, Some(given.portion()?).filter(|it| !it.is_zero())),
+        }
+        Ok(())
+    }
+
+    pub(super) fn reset(self, policy: &mut PolicyDef) {
+        match self {
+            Slot::Flag(field) => (field.set)(policy, (field.get)(&DEFAULTS)),
+            Slot::Duration(field) => (field.set)(policy, None),
+            Slot::Portion(field) => (field.set)(policy, None),
+        }
+    }
+}
+
+/// Returns the storage of each option that is one field of [`PolicyDef`].
+pub(crate) fn option_fields() -> impl Iterator<Item = OptionField> {
+    FIELDS.iter().filter_map(|row| if let Role::Option(field) = row.role { Some(field) } else { None })
+}
+
+/// Expands to the [`Row`] of an option.
+macro_rules! option {
+    ($field:ident: $slot:ident, number $number:literal, since $since:literal) => {{
+        const SLOT: Slot = Slot::$slot(Accessor { get: |policy| policy.$field, set: |policy, it| policy.$field = it });
+        let role = Role::Option(OptionField { number: $number, since: $since, slot: SLOT });
+        Row { name: stringify!($field), show: |policy| SLOT.show(policy), role }
+    }};
 }
 
 impl Row {
     pub(super) fn is_option(&self) -> bool {
-        matches!(self.role, Role::Option(_))
+        matches!(self.role, Role::Option(_) | Role::Plans)
     }
 
     const fn parameter(name: &'static str, show: Show) -> Row {
@@ -177,7 +247,7 @@ impl Row {
     }
 }
 
-/// The algorithms' names. The first five are those of release 0.1.0.
+/// The algorithms' names.
 pub(super) const ALGORITHMS: [&str; 6] =
     ["fixed_window", "sliding_log", "sliding_counter", "token_bucket", "leaky_bucket", "concurrency"];
 
@@ -206,57 +276,17 @@ pub(super) const FIELDS: &[Row] = &[
     Row::parameter("queue", |policy| units(policy, "queue")),
     Row::parameter("refill", |policy| units(policy, "capacity").and(policy.algorithm.rate()).map(SettingValue::Rate)),
     Row::parameter("rate", |policy| units(policy, "queue").and(policy.algorithm.rate()).map(SettingValue::Rate)),
-    Row {
-        name: "escrow",
-        show: |policy| portion(policy.escrow),
-        role: Role::Option(|given, policy| given.portion().map(|it| policy.escrow = (!it.is_zero()).then_some(it))),
-    },
-    Row {
-        name: "lease",
-        show: |policy| portion(policy.lease),
-        role: Role::Option(|given, policy| given.portion().map(|it| policy.lease = (!it.is_zero()).then_some(it))),
-    },
-    Row {
-        name: "caller_limit",
-        show: |policy| Some(Flag(policy.caller_limit)),
-        role: Role::Option(|given, policy| given.boolean().map(|it| policy.caller_limit = it)),
-    },
-    Row {
-        name: "caller_window",
-        show: |policy| Some(Flag(policy.caller_window)),
-        role: Role::Option(|given, policy| given.boolean().map(|it| policy.caller_window = it)),
-    },
-    Row {
-        name: "block_for",
-        show: |policy| policy.block_for.map(Duration),
-        role: Role::Option(|given, policy| given.duration().map(|it| policy.block_for = (it.0 != 0).then_some(it))),
-    },
-    Row {
-        name: "track_keys",
-        show: |policy| Some(Flag(policy.track_keys)),
-        role: Role::Option(|given, policy| given.boolean().map(|it| policy.track_keys = it)),
-    },
-    Row {
-        name: "record_usage",
-        show: |policy| Some(Flag(policy.record_usage)),
-        role: Role::Option(|given, policy| given.boolean().map(|it| policy.record_usage = it)),
-    },
-    Row {
-        name: "final_after",
-        show: |policy| policy.final_after.map(Duration),
-        role: Role::Option(|given, policy| given.duration().map(|it| policy.final_after = (it.0 != 0).then_some(it))),
-    },
-    Row {
-        name: "keep_usage",
-        show: |policy| policy.keep_usage.map(Duration),
-        role: Role::Option(|given, policy| given.duration().map(|it| policy.keep_usage = (it.0 != 0).then_some(it))),
-    },
-    Row {
-        name: "credits",
-        show: |policy| Some(Flag(policy.credits)),
-        role: Role::Option(|given, policy| given.boolean().map(|it| policy.credits = it)),
-    },
-    Row { name: PLANS, show: plans, role: Role::Option(|_, _| Ok(())) },
+    option!(escrow: Portion, number 0, since 3),
+    option!(lease: Portion, number 1, since 3),
+    option!(caller_limit: Flag, number 3, since 3),
+    option!(caller_window: Flag, number 11, since 4),
+    option!(block_for: Duration, number 4, since 3),
+    option!(track_keys: Flag, number 6, since 3),
+    option!(record_usage: Flag, number 7, since 4),
+    option!(final_after: Duration, number 12, since 5),
+    option!(keep_usage: Duration, number 14, since 6),
+    option!(credits: Flag, number 13, since 6),
+    Row { name: PLANS, show: plans, role: Role::Plans },
     Row {
         name: "mode",
         show: |policy| text(policy.mode.name()),
@@ -303,10 +333,6 @@ fn text(text: &str) -> Option<SettingValue> {
 fn units(policy: &PolicyDef, name: &str) -> Option<SettingValue> {
     let (own_name, units) = policy.algorithm.units();
     (own_name == name).then_some(Count(units))
-}
-
-fn portion(portion: Option<Portion>) -> Option<SettingValue> {
-    portion.filter(|portion| !portion.is_zero()).map(SettingValue::Portion)
 }
 
 fn plans(policy: &PolicyDef) -> Option<SettingValue> {

@@ -11,8 +11,6 @@ pub use super::values::FieldValue;
 use super::values::{Given, Rejection};
 use super::{AlgorithmDef, FieldProblem, OnUnavailable, PolicyDef, SettingValue, suggest};
 use crate::caps::{POLICY_FIELDS, SPAN_MIN_US, UNITS};
-#[allow(deprecated)]
-pub use crate::compat::policy::{read, read_spec};
 use crate::text::word;
 use crate::units::{Micros, Rate};
 
@@ -58,23 +56,6 @@ const ALIASES: [(&str, &str); 3] = [
 /// The fields that place the windows of a `fixed_window`.
 const WINDOW_FIELDS: [&str; 5] = ["calendar", "timezone", "starts_on", "anchor", "align"];
 
-/// The type that a caller reads policies into.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Target {
-    Def,
-    /// The policy of release 0.1.0 cannot hold options, so they are errors that name the function to call `instead`.
-    Policy {
-        instead: &'static str,
-    },
-}
-
-impl Target {
-    /// Returns the algorithms that error messages offer.
-    fn algorithms(self) -> &'static [&'static str] {
-        if self == Target::Def { &ALGORITHMS } else { &ALGORITHMS[..5] }
-    }
-}
-
 /// Returns the names of the two fields that `algorithm` requires.
 fn required_fields(algorithm: &str) -> [&'static str; 2] {
     match algorithm {
@@ -108,7 +89,7 @@ pub fn is_flag(name: &str) -> bool {
 /// # Errors
 /// Returns all errors.
 pub fn read_def(fields: &[Field<'_>], units: u64) -> Result<PolicyDef, Vec<Mistake>> {
-    read_with_literals(fields, &[], units, Target::Def)
+    read_with_literals(fields, &[], units)
 }
 
 /// Like [`read_def`], given also the source text of each field's value. Numbers are then read exactly, and errors
@@ -117,24 +98,10 @@ pub(crate) fn read_with_literals(
     fields: &[Field<'_>],
     literals: &[&str],
     units: u64,
-    target: Target,
 ) -> Result<PolicyDef, Vec<Mistake>> {
-    let mut reader = Reader::new("policy", fields, literals, target)?;
+    let mut reader = Reader::new("policy", fields, literals)?;
     reader.reject_unknown_fields();
-    let mut policy = reader.policy();
-    if let Target::Policy { instead } = target {
-        let options = policy.options().map(|(name, _)| (name, name));
-        let calendar = policy.algorithm.calendar().map(|_| ("calendar", "calendar"));
-        let permits = policy.algorithm.is_concurrency().then_some(("algorithm", "concurrency"));
-        let align = policy.algorithm.is_first_use().then_some(("align", "align"));
-        for (field, lost) in calendar.into_iter().chain(align).chain(options).chain(permits) {
-            reader.add(
-                field,
-                format!("{lost} would be lost, because a `Policy` cannot hold it; call `{instead}` instead"),
-            );
-        }
-        policy = policy.without_options();
-    }
+    let policy = reader.policy();
     for FieldProblem { field, message } in policy.validate_up_to(units).err().into_iter().flat_map(|found| found.0) {
         reader.add(field, message);
     }
@@ -148,7 +115,6 @@ const PLACEHOLDER: AlgorithmDef = AlgorithmDef::FixedWindow { limit: 0, window: 
 pub(super) struct Reader<'a> {
     fields: &'a [Field<'a>],
     literals: &'a [&'a str],
-    target: Target,
     /// The fields that were probably given under a wrong name. Their absence is not a second error.
     pub(super) misnamed: Vec<&'static str>,
     pub(super) mistakes: Vec<Mistake>,
@@ -170,13 +136,12 @@ impl<'a> Reader<'a> {
         noun: &str,
         fields: &'a [Field<'a>],
         literals: &'a [&'a str],
-        target: Target,
     ) -> Result<Self, Vec<Mistake>> {
         if fields.len() > POLICY_FIELDS {
             let message = format!("the {noun} has {} fields; the maximum is {POLICY_FIELDS}", fields.len());
             return Err(vec![Mistake { field: None, missing: false, message }]);
         }
-        Ok(Reader { fields, literals, target, misnamed: Vec::new(), mistakes: Vec::new() })
+        Ok(Reader { fields, literals, misnamed: Vec::new(), mistakes: Vec::new() })
     }
 
     /// Records an error if the field at index `at` has the name of an earlier one.
@@ -215,16 +180,16 @@ impl<'a> Reader<'a> {
         let basic = FIELDS.iter().filter(|row| matches!(row.role, Role::Basic(_))).map(|row| row.name);
         let options = FIELDS.iter().filter(|row| row.is_option() && row.name != PLANS).map(|row| row.name);
         let later: Vec<&str> = WINDOW_FIELDS.into_iter().chain(options).collect();
-        let offered = own.iter().chain(later.iter().filter(|_| self.target == Target::Def)).copied();
+        let offered = own.iter().chain(&later).copied();
         let known: Vec<&'static str> = ["name", "algorithm"].into_iter().chain(basic).chain(offered).collect();
         for (i, field) in self.fields.iter().enumerate() {
             self.reject_repetition(i);
             let may_be_own = self.algorithm().is_none() && field.name == "ttl";
-            if known.contains(&field.name) || later.contains(&field.name) || may_be_own {
+            if known.contains(&field.name) || may_be_own {
                 continue;
             }
             let owners: Vec<&str> =
-                self.target.algorithms().iter().copied().filter(|a| required_fields(a).contains(&field.name)).collect();
+                ALGORITHMS.into_iter().filter(|a| required_fields(a).contains(&field.name)).collect();
             let message = match self.algorithm().filter(|_| !owners.is_empty()) {
                 Some(algorithm) => {
                     let [a, b] = required_fields(algorithm);
@@ -265,9 +230,11 @@ impl<'a> Reader<'a> {
             if row.name == "share" {
                 self.require_local_for_share(&policy);
             }
-            if let Role::Basic(read) | Role::Option(read) = row.role {
-                self.field(row.name, false, |given| read(given, &mut policy));
-            }
+            match row.role {
+                Role::Basic(read) => self.field(row.name, false, |given| read(given, &mut policy)),
+                Role::Option(option) => self.field(row.name, false, |given| option.slot.read(given, &mut policy)),
+                Role::Parameter | Role::Plans => None,
+            };
         }
         policy
     }
@@ -297,8 +264,8 @@ impl<'a> Reader<'a> {
                     self.add("algorithm", message.into());
                 }
                 Some(text) => {
-                    let meant = suggest::keyword(text, self.target.algorithms());
-                    self.add("algorithm", unknown("algorithm", text, self.target.algorithms(), meant));
+                    let meant = suggest::keyword(text, &ALGORITHMS);
+                    self.add("algorithm", unknown("algorithm", text, &ALGORITHMS, meant));
                 }
                 None => {}
             }
@@ -348,7 +315,7 @@ impl<'a> Reader<'a> {
         let message = match (name, self.algorithm()) {
             ("name", _) => "the policy has no name".to_owned(),
             ("algorithm", _) => {
-                format!("the policy has no algorithm; expected one of {}", self.target.algorithms().join(", "))
+                format!("the policy has no algorithm; expected one of {}", ALGORITHMS.join(", "))
             }
             (name, algorithm) => {
                 let algorithm = algorithm.unwrap_or("policy");

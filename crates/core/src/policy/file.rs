@@ -14,9 +14,7 @@ use toml::de::DeValue;
 use self::parts::Part;
 pub use self::plans::PlanSpec;
 use crate::caps;
-#[allow(deprecated)]
-pub use crate::compat::policy::{parse, parse_specs, specs_to_toml, to_toml};
-use crate::policy::fields::{self, Field, FieldValue, Mistake, Target};
+use crate::policy::fields::{self, Field, FieldValue, Mistake};
 pub use crate::policy::override_fields::OverrideSpec;
 pub use crate::policy::write::write;
 use crate::policy::{PolicyDef, override_fields};
@@ -26,13 +24,9 @@ use crate::text::diagnostics::{Diagnostics, Lines};
 /// The contents of a policy file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-#[allow(deprecated)]
 pub struct PolicyFile {
     /// The policies, in the order of the file, with the numbers of the file's plans.
     pub defs: Vec<PolicyDef>,
-    #[doc(hidden)]
-    #[deprecated(note = "use `defs`")]
-    pub policies: Vec<super::PolicySpec>,
     /// The overrides, in the order of the file. Their policies need not be in the same file.
     pub overrides: Vec<OverrideSpec>,
     /// The plans, in the order of the file.
@@ -70,36 +64,21 @@ pub struct Problem {
 /// Returns the distinct errors sorted by line: at most [`caps::REPORTED_ERRORS`], followed by one that counts the rest.
 /// A large file is read only until it has more syntax errors than that.
 pub fn parse_file(text: &str, file_name: &str) -> Result<PolicyFile, Vec<Problem>> {
-    parse_into(Target::Def, true, text, file_name)
-}
-
-pub(crate) fn parse_into(
-    target: Target,
-    takes_overrides: bool,
-    text: &str,
-    file_name: &str,
-) -> Result<PolicyFile, Vec<Problem>> {
     let (syntax_error_lines, problems) = Default::default();
-    let mut file = File { target, file_name, lines: Lines::of(text), syntax_error_lines, problems };
+    let mut file = File { file_name, lines: Lines::of(text), syntax_error_lines, problems };
     let parts = parts::split(text);
     let mut lists = Lists::default();
     for part in &parts {
         if file.syntax_error_lines.len() > caps::REPORTED_ERRORS {
             break;
         }
-        file.survey(part, takes_overrides, &mut lists);
+        file.survey(part, &mut lists);
     }
     let mut policies = file.policies(&lists.policies);
     let plans = file.plans(&lists.plans, &mut policies);
     let overrides = file.overrides(&lists.overrides, &policies);
     if file.problems.is_empty() {
-        #[allow(deprecated)]
-        return Ok(PolicyFile {
-            policies: policies.iter().map(Into::into).collect(),
-            defs: policies,
-            overrides,
-            plans,
-        });
+        return Ok(PolicyFile { defs: policies, overrides, plans });
     }
     let more = |first: Problem, more| Problem { message: format!("and {more} more errors"), ..first };
     let mut problems = file.problems.finish(more);
@@ -146,7 +125,6 @@ impl<'a> List<'a> {
 }
 
 struct File<'a> {
-    target: Target,
     file_name: &'a str,
     lines: Lines,
     /// The lines with TOML syntax errors. No other error is reported for them, because their parsed content is a guess.
@@ -163,7 +141,7 @@ impl File<'_> {
     }
 
     /// Reports the syntax errors and the wrong top-level keys of `part`, and adds it to the lists that it continues.
-    fn survey<'p>(&mut self, part: &'p Part, takes_overrides: bool, lists: &mut Lists<'p>) {
+    fn survey<'p>(&mut self, part: &'p Part, lists: &mut Lists<'p>) {
         let (table, errors) = bounded_toml::parse(&part.text);
         for (at, message) in errors {
             // Further errors on a line follow from its first.
@@ -180,9 +158,6 @@ impl File<'_> {
                         at,
                         "write [[policy]] with double brackets, because policies form an array of tables".into(),
                     );
-                }
-                ("override" | "plan", _) if !takes_overrides => {
-                    self.add(at, format!("{name}s would be lost here; read the file with `policy::file::parse_file`"));
                 }
                 ("plan", DeValue::Array(array)) => lists.plans.add(part, at, array.len()),
                 ("override", DeValue::Array(array)) => lists.overrides.add(part, at, array.len()),
@@ -220,9 +195,8 @@ impl File<'_> {
     }
 
     fn policy(&mut self, part: &Part, value: &Spanned<DeValue<'_>>) -> Option<PolicyDef> {
-        let target = self.target;
         self.read_table(part, value, "policy", labeled("policy", "name"), |fields, literals| {
-            fields::read_with_literals(fields, literals, caps::UNITS, target)
+            fields::read_with_literals(fields, literals, caps::UNITS)
         })
     }
 

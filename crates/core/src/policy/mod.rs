@@ -4,14 +4,15 @@
 //! is rejected when it is applied, never later.
 
 mod algorithm;
-pub(crate) mod amendment;
 mod calendar;
 mod calendar_fields;
+mod change;
 mod compatibility;
-mod def;
+pub(crate) mod def;
 pub mod fields;
 pub mod file;
 mod modes;
+pub(crate) mod options;
 mod override_fields;
 mod overrides;
 mod plans;
@@ -19,7 +20,6 @@ mod portion;
 mod problem;
 mod set;
 mod setting;
-pub(crate) mod stored;
 mod subscription;
 mod suggest;
 mod sync;
@@ -30,6 +30,7 @@ mod write;
 pub use algorithm::AlgorithmDef;
 pub use calendar::{Anchor, Calendar, InvalidAnchor, Period};
 pub use compatibility::page::combinations_page;
+pub use change::PolicyChange;
 pub use def::PolicyDef;
 pub use modes::{Mode, OnFull, OnUnavailable};
 pub use overrides::Override;
@@ -38,8 +39,5 @@ pub use portion::Portion;
 pub use problem::{FieldProblem, PolicyProblems};
 pub use set::PolicyDefs;
 pub use setting::SettingValue;
-#[allow(deprecated)]
-#[doc(hidden)]
-pub use stored::{Algorithm, Policy, PolicyCatalog, PolicyOptions, PolicySet, PolicySpec};
 pub use subscription::{ChangeTime, PlanChange, ScheduledChange, Subscription};
 pub use sync::{InvalidRevision, NextPlan, PlanSync, Revision};

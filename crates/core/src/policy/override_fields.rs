@@ -1,7 +1,7 @@
 //! Builds an override, or the numbers of a plan, from untyped name-value fields, as found in a policy file or a trace.
 
 use super::fields::FieldValue;
-use super::fields::{Field, Mistake, Reader, Target, unknown};
+use super::fields::{Field, Mistake, Reader, unknown};
 use super::values::Given;
 use super::{Override, PlanLimit, suggest};
 
@@ -40,7 +40,7 @@ pub fn read_override(fields: &[Field<'_>]) -> Result<OverrideSpec, Vec<Mistake>>
 
 /// Like [`read_override`], given also the source text of each field's value.
 pub(super) fn read_with_literals(fields: &[Field<'_>], literals: &[&str]) -> Result<OverrideSpec, Vec<Mistake>> {
-    let mut reader = Reader::new("override", fields, literals, Target::Def)?;
+    let mut reader = Reader::new("override", fields, literals)?;
     reader.allow_only(fields, &[&["policy", "key"][..], &NUMBERS, &["until", "reason"]].concat());
     let [policy, key] = ["policy", "key"].map(|name| {
         if reader.value(name).is_none() && !reader.misnamed.contains(&name) {
@@ -78,7 +78,7 @@ pub fn read_plan_limit(plan: &str, fields: &[Field<'_>]) -> Result<PlanLimit, Ve
 }
 
 pub(super) fn read_numbers(fields: &[Field<'_>], literals: &[&str]) -> Result<Override, Vec<Mistake>> {
-    let mut reader = Reader::new("plan", fields, literals, Target::Def)?;
+    let mut reader = Reader::new("plan", fields, literals)?;
     reader.allow_only(fields, &NUMBERS);
     let numbers = reader.numbers();
     if reader.mistakes.is_empty() { Ok(numbers) } else { Err(reader.mistakes) }

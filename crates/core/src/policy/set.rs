@@ -1,11 +1,9 @@
 //! One version of all policies of a cluster.
 
-#![allow(deprecated, reason = "a set keeps its stored form")]
-
 use std::sync::Arc;
 
 use super::PolicyDef;
-use super::stored::{PolicyCatalog, PolicySet, PolicySpec};
+use super::options::Options;
 use crate::caps;
 use crate::ids::{PolicyId, PolicyVersion};
 
@@ -19,9 +17,9 @@ use crate::ids::{PolicyId, PolicyVersion};
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyDefs {
+    version: PolicyVersion,
     policies: Arc<[PolicyDef]>,
-    /// The same policies, as they are encoded and hashed.
-    stored: PolicyCatalog,
+    has_options: bool,
     records_usage: bool,
 }
 
@@ -30,20 +28,20 @@ impl PolicyDefs {
     pub fn new(version: PolicyVersion, policies: impl IntoIterator<Item = PolicyDef>) -> Self {
         let mut policies: Vec<PolicyDef> = policies.into_iter().collect();
         policies.sort_by_key(|policy| policy.id);
-        let specs = policies.iter().map(PolicySpec::from);
-        let (options, plain): (Vec<_>, _) = specs.map(|spec| ((spec.policy.id, spec.options), spec.policy)).unzip();
-        let stored = PolicyCatalog::new(PolicySet { version, policies: plain }, options);
-        PolicyDefs::of(policies.into(), stored)
+        PolicyDefs::in_stored_order(version, policies)
     }
 
-    fn of(policies: Arc<[PolicyDef]>, stored: PolicyCatalog) -> Self {
-        PolicyDefs { records_usage: policies.iter().any(|policy| policy.record_usage), policies, stored }
+    /// Creates a set without sorting it. It is not [installable](Self::is_installable) unless its IDs ascend.
+    pub(crate) fn in_stored_order(version: PolicyVersion, policies: Vec<PolicyDef>) -> Self {
+        let has_options = policies.iter().any(|policy| !Options::of(policy).is_empty());
+        let records_usage = policies.iter().any(|policy| policy.record_usage);
+        PolicyDefs { version, policies: policies.into(), has_options, records_usage }
     }
 
     /// Returns the version of the set.
     #[inline]
     pub fn version(&self) -> PolicyVersion {
-        self.stored.version
+        self.version
     }
 
     /// Returns the policy with this ID.
@@ -67,9 +65,9 @@ impl PolicyDefs {
         &self.policies
     }
 
-    /// Returns whether any policy has an option, a calendar or permits, all of which need cluster version 3.
+    /// Returns whether any policy has an option, a calendar or permits.
     pub fn has_options(&self) -> bool {
-        self.stored.has_options()
+        self.has_options
     }
 
     /// Returns whether any policy records usage.
@@ -84,14 +82,9 @@ impl PolicyDefs {
         self.policies.len() <= caps::POLICIES
             && self.plan_limits() <= caps::PLAN_LIMITS
             && self.policies.is_sorted_by(|a, b| a.id < b.id)
-            && self.stored.specs().all(|spec| spec.validate_up_to(caps::EXACT_UNITS).is_ok())
+            && self.iter().all(|policy| policy.validate_up_to(caps::EXACT_UNITS).is_ok())
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "only for encodings, and for signatures that predate `PolicyDefs`")]
-    pub fn stored(&self) -> &PolicyCatalog {
-        &self.stored
-    }
 }
 
 impl<'a> IntoIterator for &'a PolicyDefs {
@@ -100,17 +93,5 @@ impl<'a> IntoIterator for &'a PolicyDefs {
 
     fn into_iter(self) -> Self::IntoIter {
         self.iter()
-    }
-}
-
-impl From<PolicyCatalog> for PolicyDefs {
-    fn from(stored: PolicyCatalog) -> Self {
-        PolicyDefs::of(stored.specs().map(PolicyDef::from).collect(), stored)
-    }
-}
-
-impl From<PolicySet> for PolicyDefs {
-    fn from(set: PolicySet) -> Self {
-        PolicyCatalog::from(set).into()
     }
 }

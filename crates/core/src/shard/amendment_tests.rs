@@ -7,7 +7,7 @@ use crate::caps;
 use crate::command::{CommandList, ShardCommand};
 use crate::entry::ShardEntry;
 use crate::ids::{Index, PolicyId, PolicyVersion, ShardId, Term};
-use crate::policy::amendment::PolicyChange;
+use crate::policy::PolicyChange;
 use crate::policy::{AlgorithmDef, PolicyDef, PolicyDefs};
 use crate::ring::HashRange;
 use crate::units::{Micros, Stamp};
@@ -23,11 +23,9 @@ fn set(version: u64, ids: impl Iterator<Item = u32>) -> PolicyDefs {
 }
 
 /// Returns an amendment from version 1 to 2, which need not be the difference of two valid sets.
-#[allow(deprecated, reason = "a change is logged in the stored form of its policies")]
-fn amend(gone: Vec<PolicyId>, policies: &[PolicyDef]) -> ShardCommand {
-    let policies = policies.iter().map(|policy| crate::PolicySpec::from(policy).policy).collect();
-    let amendment = crate::Amendment { after: PolicyVersion(1), version: PolicyVersion(2), gone, policies };
-    ShardCommand::ChangePolicies(PolicyChange::Amend { amendment, options: Vec::new() })
+fn amend(removed: Vec<PolicyId>, policies: &[PolicyDef]) -> ShardCommand {
+    let (after, version) = (Some(PolicyVersion(1)), PolicyVersion(2));
+    ShardCommand::ChangePolicies(PolicyChange { after, version, removed, basics: policies.to_vec(), options: Vec::new() })
 }
 
 fn encoded(command: ShardCommand) -> Vec<u8> {
@@ -43,14 +41,12 @@ fn amendment_is_smaller_than_the_full_set() {
         let first = u32::MAX - all;
         for stay in 0..=all {
             let (old, new) = (set(1, first..first + all), set(2, first..first + stay));
-            match PolicyChange::new(&old, &new) {
-                amendment @ PolicyChange::Amend { .. } => {
-                    assert_eq!(amendment.result(&old).as_ref(), Some(&new));
-                    assert!(encoded(ShardCommand::ChangePolicies(amendment)).len() < encoded(install(&new)).len());
-                }
-                PolicyChange::Install(_) => {
-                    assert!(all >= 3 * stay, "no amendment although {stay} of {all} policies are unchanged")
-                }
+            let change = PolicyChange::new(&old, &new);
+            if change.is_amendment() {
+                assert_eq!(change.result(&old).as_ref(), Some(&new));
+                assert!(encoded(ShardCommand::ChangePolicies(change)).len() < encoded(install(&new)).len());
+            } else {
+                assert!(all >= 3 * stay, "no amendment although {stay} of {all} policies are unchanged")
             }
         }
     }

@@ -314,7 +314,7 @@ impl Shard {
             ShardCommand::Assign(change) => count(self.assign(change, position)),
             ShardCommand::Erase(command) => count(self.erase(command, position)),
             ShardCommand::Named(named) => self.execute_named(named, receipt),
-            ShardCommand::ChangePolicies(change) => self.install(change.plain_result(self.policy_defs()), receipt),
+            ShardCommand::ChangePolicies(change) => self.install(change.basic_result(self.policy_defs()), receipt),
             ShardCommand::OpenSession | ShardCommand::OpenNextSession => {
                 if *command == ShardCommand::OpenSession {
                     self.sessions.use_ids_of_term(receipt.term);

@@ -63,9 +63,6 @@ impl Shard {
 
     /// Applies the rules of the command's kind, and returns the expiry of a reservation.
     fn validate(&self, command: CheckCommand<'_>) -> Result<Option<Stamp>, Refusal> {
-        if !command.is_well_formed() {
-            return Err(Refusal::Invalid(reasons::CALLER_LIMIT_COUNT));
-        }
         let Some(ttl) = command.kind().ttl() else { return Ok(None) };
         if matches!(command.kind(), CheckKind::Lease(_)) && self.has_own_numbers(command.check()) {
             return Err(Refusal::Invalid(reasons::LEASE_OVERRIDDEN));

@@ -56,7 +56,7 @@ pub struct OpenEscrow {
 pub(crate) struct Escrow {
     /// The term and sequence number of the entry that an open escrow expects next.
     pub(crate) expected: Option<(Term, u64)>,
-    /// The policies of an escrow that was opened at [`ShardVersion::SHARES`](crate::ShardVersion::SHARES) or later, in
+    /// The policies of an escrow that was opened at version 4 or later, in
     /// ascending order. An earlier opening covers every policy, with the same units for all of a policy's keys.
     pub(crate) policies: Option<Vec<PolicyId>>,
     /// The spans of time in which early grants were lost, without their ends, oldest first.

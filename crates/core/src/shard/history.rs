@@ -65,7 +65,7 @@ impl PolicyHistory {
     }
 
     pub(crate) fn has_past_options(&self) -> bool {
-        self.past.iter().any(|past| past.policy != past.policy.without_options())
+        self.past.iter().any(|past| past.policy != past.policy.basic())
     }
 
     /// Returns the past generations that a key of `generation` has missed, oldest first.
@@ -120,7 +120,7 @@ impl PolicyHistory {
 
     /// Returns the policy's fraction, if it has one that follows a key out of the policy's window at `version`.
     pub(super) fn carried_fraction(&self, version: ShardVersion) -> Option<&ForfeitedFraction> {
-        (version >= ShardVersion::KEY_FORFEITS && self.forfeited.ppm > 0).then_some(&self.forfeited)
+        (version.rules().key_forfeits && self.forfeited.ppm > 0).then_some(&self.forfeited)
     }
 
     /// Returns whether an assignment can affect the state of a key, if `policy` is the current one.
@@ -165,7 +165,7 @@ impl PolicyHistory {
         }
         let affects_keys = self.has_keys();
         let gains_plans =
-            version >= ShardVersion::KEPT_BOUNDARIES && !self.is_planned(before) && !after.plans.is_empty();
+            version.rules().kept_boundaries && !self.is_planned(before) && !after.plans.is_empty();
         let planned_since = gains_plans.then_some(position).or(self.plans.planned_since);
         self.end_generation((before, after), t, NO_FORFEIT, version);
         self.default = DefaultState::new(self.default.at(t).clone().migrate(old, new, t), new);
@@ -190,16 +190,16 @@ impl PolicyHistory {
             let moves_anchors = after.algorithm_for(&key).calendar().is_some()
                 && before.plan(plan).is_some() != after.plan(plan).is_some();
             let name: Arc<str> = anchored(plan).into();
-            if moves_anchors && version >= ShardVersion::SUBSCRIPTIONS {
+            if moves_anchors && version.rules().subscriptions {
                 boundaries.insert(name, position);
                 // A key keeps its windows if its anchor is the one that it has without its plan.
                 let unplanned = if before.plan(plan).is_some() { new } else { old };
-                if version >= ShardVersion::EQUAL_ANCHORS
+                if version.rules().equal_anchors
                     && let Some(anchor) = unplanned.calendar().and_then(Calendar::anchor)
                 {
                     boundaries.insert(anchored_at(plan, anchor).into(), boundary(&key.with_anchor(Some(anchor))));
                 }
-            } else if version >= ShardVersion::ANCHORED_REFUNDS {
+            } else if version.rules().anchored_refunds {
                 // A key's anchor replaces that of its plan and policy, so any anchor shows whether such keys are affected.
                 let of_anchored = if has_same_pace(&key.with_anchor(Anchor::new(0, false))) {
                     boundaries.extend(self.plans.void_before_by_anchor(plan));
@@ -234,14 +234,14 @@ impl PolicyHistory {
     ) {
         let past = self.retire(policy, t, forfeited, version);
         // These events apply only to keys without a usage record.
-        let past = PastGeneration { policy: past.policy.at_version_4(), ..past };
+        let past = PastGeneration { policy: past.policy.at_version(ShardVersion::V4), ..past };
         self.plans.record(past, next, self.default.at(t), version);
     }
 
     /// Adds `ppm` to the policy's forfeited fraction at `t`. Returns whether any key needs migrating.
     pub(super) fn forfeit_fraction(&mut self, policy: &PolicyDef, t: Stamp, ppm: u32, version: ShardVersion) -> bool {
         // An override ends lazily, and then needs the fraction of that moment. So each generation has only one.
-        let affects_keys = version >= ShardVersion::KEY_FORFEITS && self.has_keys();
+        let affects_keys = version.rules().key_forfeits && self.has_keys();
         if affects_keys {
             self.retire(policy, t, NO_FORFEIT, version);
         }
@@ -261,7 +261,7 @@ impl PolicyHistory {
             final_after,
             plans,
             description,
-            ..policy.without_options()
+            ..policy.basic()
         };
         let fraction = self.carried_fraction(version).copied().unwrap_or_default();
         let past = PastGeneration { policy, until: t, forfeited, fraction, keys: 0 };

@@ -16,15 +16,11 @@ use crate::units::{Micros, Stamp};
 /// The status of one key under one policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-#[allow(deprecated)]
 pub struct KeyStatus {
     /// The policy.
     pub policy: PolicyId,
     /// The key's effective numbers: the policy's, changed by its plan and then by its override.
     pub effective: AlgorithmDef,
-    #[doc(hidden)]
-    #[deprecated(note = "use `effective`")]
-    pub algorithm: crate::policy::Algorithm,
     /// Whether the key has usage that still counts, or is blocked.
     pub has_state: bool,
     /// The maximum number of unit-cost requests that the key could be granted at once if it were idle.
@@ -62,25 +58,35 @@ pub struct OverridePage {
     pub next: Option<Cursor>,
 }
 
+/// Read access to the status of a shard's keys, and to its use of memory.
+#[derive(Clone, Copy, Debug)]
+pub struct Inspection<'a> {
+    pub(in crate::shard) shard: &'a Shard,
+}
+
 impl Shard {
+    /// Returns read access to the status of the keys, and to the use of memory.
+    pub fn inspect(&self) -> Inspection<'_> {
+        Inspection { shard: self }
+    }
+}
+
+impl Inspection<'_> {
     /// Returns how many totals this replica has dropped before their `keep_usage` had passed, because their policy had no
     /// memory for newer ones, and the time of the last. It is not replicated state, so a replica forgets it when it restarts.
-    #[doc(hidden)]
-    pub fn dropped_totals(&self) -> (u64, Stamp) {
-        self.keys.dropped_totals
+    pub fn dropped_totals(self) -> (u64, Stamp) {
+        self.shard.keys.dropped_totals
     }
 
     /// Returns the status of a key at `stamp` (or at the shard's time, if later), whatever the policy's mode. Returns
     /// `None` if the policy is not installed, or a split has moved the key.
-    pub fn key_status(&self, stamp: Stamp, policy: PolicyId, key: Fingerprint) -> Option<KeyStatus> {
-        let t = self.time_at(stamp);
-        let resolved = self.keys.resolve_key_at(policy, key, t).ok()?;
-        let (effective, state) = (self.keys.effective(&resolved), self.keys.stored_state(&resolved, t));
+    pub fn key_status(self, stamp: Stamp, policy: PolicyId, key: Fingerprint) -> Option<KeyStatus> {
+        let t = self.shard.time_at(stamp);
+        let resolved = self.shard.keys.resolve_key_at(policy, key, t).ok()?;
+        let (effective, state) = (self.shard.keys.effective(&resolved), self.shard.keys.stored_state(&resolved, t));
         let (status, algorithm) = (effective.status(&state, t), effective.algorithm(&state));
-        #[allow(deprecated)]
         Some(KeyStatus {
             policy,
-            algorithm: (&algorithm).into(),
             has_state: !state.is_recovered(&effective.base(), t),
             limit: status.limit,
             remaining: status.remaining,
@@ -93,24 +99,24 @@ impl Shard {
             reset_after: status.reset_after,
             blocked_until: state.blocked_until(t),
             overridden: state.overridden().cloned(),
-            forfeit: self.forfeit_status(resolved.policy_index, effective.fraction(&state, t), t),
+            forfeit: self.shard.forfeit_status(resolved.policy_index, effective.fraction(&state, t), t),
         })
     }
 
     /// Returns whether a permit that the check with this `receipt` took for a key counts at `stamp` (or at the shard's
     /// time, if later). Returns `None` if the policy is not installed or is no concurrency limit, or a split has moved
     /// the key.
-    pub fn permit_counts(&self, stamp: Stamp, receipt: Position, policy: PolicyId, key: Fingerprint) -> Option<bool> {
-        let t = self.time_at(stamp);
-        let resolved = self.keys.resolve_key_at(policy, key, t).ok()?;
-        let state = self.keys.stored_state(&resolved, t);
-        state.usage().permit_counts(&self.keys.effective(&resolved).algorithm(&state), t, receipt)
+    pub fn permit_counts(self, stamp: Stamp, receipt: Position, policy: PolicyId, key: Fingerprint) -> Option<bool> {
+        let t = self.shard.time_at(stamp);
+        let resolved = self.shard.keys.resolve_key_at(policy, key, t).ok()?;
+        let state = self.shard.keys.stored_state(&resolved, t);
+        state.usage().permit_counts(&self.shard.keys.effective(&resolved).algorithm(&state), t, receipt)
     }
 
     /// Returns the [status](Self::key_status) of one key under each policy for which it has state, an override, a plan or a balance.
     /// `fingerprint` gives the key's fingerprint under a policy.
-    pub fn explain(&self, stamp: Stamp, fingerprint: impl Fn(PolicyId) -> Fingerprint) -> Vec<KeyStatus> {
-        let policies = self.policy_defs().iter();
+    pub fn explain(self, stamp: Stamp, fingerprint: impl Fn(PolicyId) -> Fingerprint) -> Vec<KeyStatus> {
+        let policies = self.shard.policy_defs().iter();
         let statuses = policies.filter_map(|policy| self.key_status(stamp, policy.id, fingerprint(policy.id)));
         statuses
             .filter(|status| {
@@ -124,14 +130,14 @@ impl Shard {
 
     /// Lists the overrides that are in force at `stamp`, of one policy or of all, in the order of their fingerprints.
     /// Returns at most `max`, and examines at most [`caps::OVERRIDES_PER_PAGE`].
-    pub fn overrides(&self, stamp: Stamp, policy: Option<PolicyId>, from: Cursor, max: usize) -> OverridePage {
-        let (t, mut overrides) = (self.time_at(stamp), Vec::new());
-        for (examined, key) in self.keys.table().overridden_from(from.0).enumerate() {
+    pub fn overrides(self, stamp: Stamp, policy: Option<PolicyId>, from: Cursor, max: usize) -> OverridePage {
+        let (t, mut overrides) = (self.shard.time_at(stamp), Vec::new());
+        for (examined, key) in self.shard.keys.table().overridden_from(from.0).enumerate() {
             if overrides.len() >= max.max(1) || examined >= caps::OVERRIDES_PER_PAGE {
                 return OverridePage { overrides, next: Some(Cursor(key)) };
             }
-            if policy.is_none_or(|policy| policy == key.policy) && self.keys.owns(key.fingerprint) {
-                overrides.extend(self.keys.override_at(key, t).map(|value| (key.policy, value)));
+            if policy.is_none_or(|policy| policy == key.policy) && self.shard.keys.owns(key.fingerprint) {
+                overrides.extend(self.shard.keys.override_at(key, t).map(|value| (key.policy, value)));
             }
         }
         OverridePage { overrides, next: None }
@@ -139,31 +145,31 @@ impl Shard {
 
     /// Returns each owner's use of each budget that it uses or was refused, ordered by budget and owner. The cost does
     /// not depend on the number of keys.
-    pub fn memory_shares(&self) -> Vec<MemoryShare> {
+    pub fn memory_shares(self) -> Vec<MemoryShare> {
         let mut shares = Vec::new();
         let mut add = |budget, owner: Owner, share: BudgetUse| {
-            let refused_at = self.keys.refusals.0.get(&(budget, owner.clone())).copied();
+            let refused_at = self.shard.keys.refusals.0.get(&(budget, owner.clone())).copied();
             let free = share.bound.saturating_sub(share.used);
-            let most = if self.keys.has_shares() { share.most() } else { share.held.saturating_add(free) };
+            let most = if self.shard.keys.has_shares() { share.most() } else { share.held.saturating_add(free) };
             if share.held > 0 || refused_at.is_some() {
                 shares.push(MemoryShare { budget, owner, held: share.held, most, refused_at });
             }
         };
         for budget in [Budget::Keys, Budget::LogBytes] {
-            for (at, policy) in self.policy_defs().iter().enumerate() {
-                add(budget, Owner::Policy(policy.id), self.keys.policy_share(budget, at));
+            for (at, policy) in self.shard.policy_defs().iter().enumerate() {
+                add(budget, Owner::Policy(policy.id), self.shard.keys.policy_share(budget, at));
             }
         }
         for pool in [Pool::Keys, Pool::Handles] {
-            let refused = self.keys.refusals.0.keys().filter_map(|(budget, owner)| match owner {
+            let refused = self.shard.keys.refusals.0.keys().filter_map(|(budget, owner)| match owner {
                 Owner::Principal(name) if *budget == pool.budget() => Some(name),
                 _ => None,
             });
-            let mut owners: Vec<&Arc<str>> = self.records.owners(pool).chain(refused).collect();
+            let mut owners: Vec<&Arc<str>> = self.shard.records.owners(pool).chain(refused).collect();
             owners.sort_unstable();
             owners.dedup();
             for owner in owners {
-                let share = self.record_share(pool, owner);
+                let share = self.shard.record_share(pool, owner);
                 add(pool.budget(), Owner::Principal(Arc::clone(owner)), share);
             }
         }
@@ -171,7 +177,7 @@ impl Shard {
     }
 
     /// Returns the number of overrides, including those that are gone but have not been swept yet.
-    pub fn override_count(&self) -> u64 {
-        self.keys.table().overrides()
+    pub fn override_count(self) -> u64 {
+        self.shard.keys.table().overrides()
     }
 }

@@ -260,7 +260,7 @@ impl InstalledPolicies {
         position: Position,
     ) {
         let limit = self.limit_for_change(at, member.and_then(Member::current));
-        if self.version >= ShardVersion::SUBSCRIPTIONS {
+        if self.version.rules().subscriptions {
             limit.track(state, t);
         }
         let carried = limit.carried(state, t);
@@ -297,7 +297,7 @@ impl InstalledPolicies {
         t: Stamp,
     ) -> Option<Stamp> {
         let is_bucket = matches!(self.policy(at).algorithm, AlgorithmDef::TokenBucket { .. });
-        if self.version < ShardVersion::LOWERED_CAPACITIES || !is_bucket || !self.keeps_algorithm_since(at, generation)
+        if !self.version.rules().lowered_capacities || !is_bucket || !self.keeps_algorithm_since(at, generation)
         {
             return None;
         }

@@ -13,7 +13,6 @@ use crate::key::Fingerprint;
 use crate::limit::{AdjustError, State};
 use crate::policy::{AlgorithmDef, Mode, Override};
 use crate::units::{Cost, Micros};
-use crate::version::ShardVersion;
 use crate::{caps, reasons};
 
 impl Shard {
@@ -45,7 +44,7 @@ impl Shard {
         }
         let Loaded { mut state, origin } = self.keys.load(&resolved);
         let limit = self.keys.effective(&resolved);
-        let states_return = units < 0 && self.version() >= ShardVersion::STATED_RETURNS;
+        let states_return = units < 0 && self.version().rules().stated_returns;
         let taken = states_return.then(|| limit.taken_units(&state, t));
         limit.adjust(&mut state, t, units, position);
         let given_back = taken.map(|taken| taken.saturating_sub(limit.taken_units(&state, t)).min(size.get()));
@@ -79,7 +78,7 @@ impl Shard {
         let Loaded { mut state, origin } = self.keys.load(&resolved);
         let algorithm = self.keys.effective(&resolved).algorithm(&state);
         let is_renewed = state.usage_mut().renew(&algorithm, self.stamp(), receipt);
-        if is_renewed && self.version() >= ShardVersion::KEPT_BOUNDARIES {
+        if is_renewed && self.version().rules().kept_boundaries {
             // A renewed permit keeps its receipt, which the plan's boundary may void.
             state.keep_void_until(state.usage().recovered_at(&algorithm));
         }

@@ -56,7 +56,7 @@ use crate::caps;
 use crate::codec::fields::put_bounds;
 use crate::codec::options::put_all_options;
 use crate::codec::policy::put_defs;
-use crate::command::{Bounds, Check, CheckCommand, FrameId};
+use crate::command::{Bounds, CheckCommand, FrameId};
 use crate::digest::{Digest, Hash, Part, Sum};
 use crate::ids::{PolicyVersion, ShardId};
 use crate::lag::TimeLag;
@@ -265,8 +265,8 @@ impl Shard {
         Digest(sum.0)
     }
 
-    /// Returns the digest of the keys and of the other state that release 0.1.0 knows. Snapshots store this one,
-    /// without the keys that it cannot read, so that it can verify them.
+    /// Returns the digest of the keys and of the other state that the first version has. Snapshots store this one,
+    /// without the keys of later versions.
     fn contents_digest(&self) -> Digest {
         let mut sum = Sum::default();
         for part in [self.keys.table().sum(), self.keys.resets().sum(), self.sessions.sum()] {
@@ -300,21 +300,10 @@ impl Shard {
     /// A check in a session's `frame` is denied only if the session has never seen that frame. `pending` is the number
     /// of limits that in-flight commands may still charge; if those could evict a key from a full table, this returns
     /// `None`. It also does if the denial would start a block.
+    ///
+    /// A key stores no caller's limit or floor, so a check in flight with other ones can only add usage. Returns `None` for a
+    /// reservation, a lease and a check with a caller's window.
     pub fn deny_from_state(
-        &self,
-        stamp: Stamp,
-        frame: Option<FrameId>,
-        check: &Check,
-        pending: u64,
-    ) -> Option<Decision> {
-        self.deny_command_from_state(stamp, frame, CheckCommand::plain(check), pending)
-    }
-
-    /// Like [`deny_from_state`](Self::deny_from_state), with the command's limits and floors. A key stores neither, so
-    /// a check in flight with other ones can only add usage. Returns `None` for a reservation, a lease and a check with
-    /// a caller's window.
-    #[doc(hidden)]
-    pub fn deny_command_from_state(
         &self,
         stamp: Stamp,
         frame: Option<FrameId>,

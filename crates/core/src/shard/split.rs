@@ -25,6 +25,7 @@ use std::sync;
 use super::Shard;
 use super::keys::sweep::Sweep;
 use super::session::Sessions;
+use crate::shard::inspect::Inspection;
 use crate::answer::Answer;
 use crate::command::{Bounds, ShardCommand};
 use crate::digest::Hash;
@@ -82,7 +83,7 @@ impl Shard {
         self.lineage.shares_records_until = self.records.last_expiry().unwrap_or_default();
         self.keys.sweep.restart(self.stamp());
         self.keys.assignments.start_sweep();
-        if self.version() >= ShardVersion::REQUEST_IDS {
+        if self.version().rules().request_ids {
             self.records.start_sweep();
         }
         // Bounds that were planned for the whole range suit neither half.
@@ -127,11 +128,6 @@ impl Shard {
         self.child.take().map(|child| *child)
     }
 
-    /// Returns the shard that this one was split from, or `None` if it is as old as its cluster.
-    pub fn parent(&self) -> Option<ShardId> {
-        self.lineage.ancestors.iter().rev().map(|ancestor| ancestor.shard).find(|shard| *shard != self.shard)
-    }
-
     /// Returns the range that the shard, or its ancestor, owned when it applied the entry at `index`.
     pub fn range_at(&self, index: Index) -> HashRange {
         self.ancestor_at(index).map_or(self.arc, |ancestor| ancestor.range)
@@ -147,30 +143,6 @@ impl Shard {
 
     fn ancestor_at(&self, index: Index) -> Option<&Ancestor> {
         self.lineage.ancestors.iter().find(|ancestor| index <= ancestor.until)
-    }
-
-    /// Returns whether the sweep has yet to drop keys that a split has given to another shard. They count in
-    /// [`usage`](Self::usage).
-    pub fn has_foreign_keys(&self) -> bool {
-        self.keys.sweep.has_foreign_keys
-            || self.keys.sweep.has_foreign_resets
-            || self.keys.assignments.sweep_cursor.is_some()
-    }
-
-    /// Returns `wanted`, but with the current bound for each budget that would shrink while it still counts state of the
-    /// other side of a split. A shard would otherwise seem full.
-    pub fn bounds_after_split(&self, mut wanted: Bounds) -> Bounds {
-        if self.keys.resized.is_some() {
-            return self.keep_resized(wanted);
-        }
-        if self.has_foreign_keys() {
-            wanted.keys = wanted.keys.max(self.keys.bounds.keys);
-            wanted.log_bytes = wanted.log_bytes.max(self.keys.bounds.log_bytes);
-        }
-        if self.stamp() < self.lineage.shares_records_until {
-            wanted.session_bytes = wanted.session_bytes.max(self.keys.bounds.session_bytes);
-        }
-        wanted
     }
 
     /// Returns whether this shard is the one to execute `command`.
@@ -189,5 +161,36 @@ impl Shard {
             _ => command.keys().next().map(|(_, key)| key.ring),
         };
         anchor.is_none_or(|hash| self.keys.owned.contains(hash))
+    }
+}
+
+impl Inspection<'_> {
+    /// Returns the shard that this one was split from, or `None` if it is as old as its cluster.
+    pub fn parent(self) -> Option<ShardId> {
+        self.shard.lineage.ancestors.iter().rev().map(|ancestor| ancestor.shard).find(|shard| *shard != self.shard.shard)
+    }
+
+    /// Returns whether the sweep has yet to drop keys that a split has given to another shard. They count in
+    /// [`usage`](Self::usage).
+    pub fn has_foreign_keys(self) -> bool {
+        self.shard.keys.sweep.has_foreign_keys
+            || self.shard.keys.sweep.has_foreign_resets
+            || self.shard.keys.assignments.sweep_cursor.is_some()
+    }
+
+    /// Returns `wanted`, but with the current bound for each budget that would shrink while it still counts state of the
+    /// other side of a split. A shard would otherwise seem full.
+    pub fn bounds_after_split(self, mut wanted: Bounds) -> Bounds {
+        if self.shard.keys.resized.is_some() {
+            return self.shard.keep_resized(wanted);
+        }
+        if self.has_foreign_keys() {
+            wanted.keys = wanted.keys.max(self.shard.keys.bounds.keys);
+            wanted.log_bytes = wanted.log_bytes.max(self.shard.keys.bounds.log_bytes);
+        }
+        if self.shard.stamp() < self.shard.lineage.shares_records_until {
+            wanted.session_bytes = wanted.session_bytes.max(self.shard.keys.bounds.session_bytes);
+        }
+        wanted
     }
 }

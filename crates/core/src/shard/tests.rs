@@ -3,11 +3,11 @@
 use super::*;
 use crate::answer::{Answer, CommandResult, Receipt, Refusal};
 use crate::codec::answer::{DECODED_ANSWERS, RunWriter};
-use crate::command::{Charge, CommandList, Limit, ShardCommand};
+use crate::command::{Charge, Check, CommandList, Limit, ShardCommand};
 use crate::entry::ShardEntry;
 use crate::ids::{Index, PolicyId, PolicyVersion, Position, Sequence, SessionId, Term};
 use crate::key::Fingerprint;
-use crate::policy::amendment::PolicyChange;
+use crate::policy::PolicyChange;
 use crate::policy::{AlgorithmDef, PolicyDef, PolicyDefs};
 use crate::units::{Cost, Micros, Rate};
 
@@ -130,7 +130,7 @@ fn held_units_are_released_after_the_refill_rate_changes() {
             shard.apply_command(Term(1), Index(index), Stamp(stamp), command).answer
         };
         assert_eq!(apply(1, 1, &install(1, 1)), Answer::Done);
-        let reserved = apply(2, 10, &ShardCommand::Reserve { check: check(units(10)), ttl });
+        let reserved = apply(2, 10, &ShardCommand::reserve(check(units(10)), ttl));
         assert!(matches!(reserved, Answer::Decision(decision) if decision.allowed));
         assert_eq!(apply(3, 20, &install(2, 2)), Answer::Done);
         assert_eq!(apply(4, SECOND, &correction), Answer::Undone(1));

@@ -171,11 +171,6 @@ pub fn text(bytes: &[u8]) -> Result<&str, NotText> {
     })
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `Diagnostics`")]
-pub use self::Diagnostics as Mistakes;
-
 #[cfg(test)]
 mod tests {
     use super::*;

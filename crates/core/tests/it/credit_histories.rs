@@ -105,7 +105,7 @@ impl Customer {
         let defs = file::parse_file(&text, "test").unwrap().defs;
         let policies: Vec<PolicyDef> = defs.into_iter().zip(1..).map(|(def, id)| def.with_id(PolicyId(id))).collect();
         let mut subject = Subject::new(&[], 1);
-        let version = if seed.is_multiple_of(4) { ShardVersion::CREDITS } else { ShardVersion::NEWEST };
+        let version = if seed.is_multiple_of(4) { ShardVersion::V6 } else { ShardVersion::NEWEST };
         subject.upgrade(version);
         subject.install(&policies, Stamp(0));
         let mut meters = [&policies[0], &policies[1]].map(Meter::new);
@@ -144,21 +144,21 @@ impl Customer {
     }
 
     fn credits(&self, i: usize) -> KeyCredits {
-        self.subject.shard().key_credits(Stamp(self.now), self.policies[i].id, fingerprint(i, 0), &key_text(0)).unwrap()
+        self.subject.shard().billing().key_credits(Stamp(self.now), self.policies[i].id, fingerprint(i, 0), &key_text(0)).unwrap()
     }
 
     fn export(&mut self) {
         for (policy, kept) in self.policies.iter().zip(&mut self.kept) {
-            let page = self.subject.shard().books(Stamp(self.now), policy.id, Cursor::default(), 9);
+            let page = self.subject.shard().billing().books(Stamp(self.now), policy.id, Cursor::default(), 9);
             // Below version 7, a lot has no time that tells it from another with its ID, and nodes refuse the export.
-            if self.subject.shard().version() >= ShardVersion::PARTIAL_VOIDS {
+            if self.subject.shard().version().rules().partial_voids {
                 page.items.iter().for_each(|books| kept.add_and_check(books));
             }
         }
     }
 
     fn is_version_7(&self) -> bool {
-        self.subject.shard().version() >= ShardVersion::PARTIAL_VOIDS
+        self.subject.shard().version().rules().partial_voids
     }
 
     fn step(&mut self) {
@@ -402,7 +402,7 @@ impl Customer {
     }
 
     fn erase(&mut self) {
-        let erased = self.subject.shard().erasure(Stamp(self.now), &erase_command(0)).unwrap();
+        let erased = self.subject.shard().billing().erasure(Stamp(self.now), &erase_command(0)).unwrap();
         let mut needs_force = false;
         for i in 0..2 {
             let held =
@@ -450,7 +450,7 @@ impl Customer {
     }
 
     fn rows(&self, i: usize) -> Vec<WindowUsage> {
-        self.subject.shard().key_usage(Stamp(self.now), self.policies[i].id, fingerprint(i, 0), b"").unwrap()
+        self.subject.shard().billing().key_usage(Stamp(self.now), self.policies[i].id, fingerprint(i, 0), b"").unwrap()
     }
 
     /// Returns the units that totals have taken, and that lots have lost, since the last erasure.

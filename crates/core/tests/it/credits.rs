@@ -22,7 +22,7 @@ pub(crate) fn credited(answer: Answer) -> (bool, u64, i64) {
 }
 
 fn balance(fixture: &Fixture) -> Option<i64> {
-    fixture.shard.key_status(Stamp(fixture.now), POLICY, fingerprint(0, 0))?.credits
+    fixture.shard.inspect().key_status(Stamp(fixture.now), POLICY, fingerprint(0, 0))?.credits
 }
 
 /// Makes a check that must be granted, and returns its refund.
@@ -41,7 +41,7 @@ fn assert_invalid(answer: Answer, part: &str) {
 
 #[test]
 fn key_has_a_bounded_number_of_lots_with_units() {
-    for (version, most) in [(ShardVersion::CREDITS, 64), (ShardVersion::NEWEST, 1_024)] {
+    for (version, most) in [(ShardVersion::V6, 64), (ShardVersion::NEWEST, 1_024)] {
         let mut fixture = Fixture::at(version, &[PREPAID]);
         fixture.apply(fixture.batch(CommandList::of((0..most).map(|id| add(&id.to_string(), 1)))));
         assert_invalid(fixture.operate(add("more", 5)), &format!("{most} lots"));
@@ -66,14 +66,14 @@ fn partial_void_collects_from_returns_and_causes_no_debt() {
     assert_eq!(credited(fixture.operate(partial_void("pack", 300))), (false, 0, 0));
     fixture.operate(add("other", 7));
     fixture.operate(refund);
-    let lot = fixture.shard.key_credits(Stamp(0), POLICY, fingerprint(0, 0), "").unwrap().lots.remove(0);
+    let lot = fixture.shard.billing().key_credits(Stamp(0), POLICY, fingerprint(0, 0), "").unwrap().lots.remove(0);
     assert_eq!(
         (lot.spent(), lot.lost, lot.left, lot.void_units, lot.added_at),
         (0, 400, 600, Some(400), Some(Stamp(0)))
     );
     assert_invalid(fixture.operate(partial_void("pack", 0)), "a partial void takes back 1 to");
 
-    let mut fixture = Fixture::at(ShardVersion::CREDITS, &[PREPAID]);
+    let mut fixture = Fixture::at(ShardVersion::V6, &[PREPAID]);
     let refused = fixture.shard.apply_command(Term(1), Index(3), Stamp(0), &partial_void("pack", 1));
     assert_invalid(refused.answer, "cluster version 7");
 }
@@ -145,7 +145,7 @@ fn split_moves_lots_and_what_can_return_to_them() {
     let parent = fixture.continue_in_child();
     let listed = |shard: &Shard| -> Vec<(String, i64)> {
         shard
-            .balances(Stamp(0), POLICY, Cursor::default(), 9)
+            .billing().balances(Stamp(0), POLICY, Cursor::default(), 9)
             .items
             .into_iter()
             .map(|it| (it.key, it.balance))
@@ -195,7 +195,7 @@ fn running_total_keeps_what_credits_have_paid_when_the_policy_loses_them() {
 
 #[test]
 fn credits_unblock_sync_and_erase_need_version_6() {
-    let mut fixture = Fixture::at(ShardVersion::SUBSCRIPTIONS, &[WINDOW]);
+    let mut fixture = Fixture::at(ShardVersion::V5, &[WINDOW]);
     for command in [
         add("a", 1),
         void("a"),
@@ -206,7 +206,7 @@ fn credits_unblock_sync_and_erase_need_version_6() {
     ] {
         assert_invalid(fixture.shard.apply_command(Term(1), Index(3), Stamp(0), &command).answer, "cluster version 6");
     }
-    fixture.apply(ShardEntry::Upgrade(ShardVersion::CREDITS));
+    fixture.apply(ShardEntry::Upgrade(ShardVersion::V6));
     fixture.install(PREPAID);
     assert_eq!(credited(fixture.operate(add("a", 1))), (true, 1, 1));
 }
@@ -242,7 +242,7 @@ fn snapshot_restores_while_a_due_change_to_a_longer_window_is_not_stored() {
     // would store them all.
     fixture.now += 1;
     fixture.operate(ShardCommand::OpenSession);
-    assert_eq!(fixture.shard.plan_sizes().map(|(_, keys)| keys).sum::<u64>(), 1);
+    assert_eq!(fixture.shard.billing().plan_sizes().map(|(_, keys)| keys).sum::<u64>(), 1);
     for key in 0..3 {
         let rows = usage(&fixture, key);
         assert_eq!(

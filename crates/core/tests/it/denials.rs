@@ -21,11 +21,11 @@ fn block(fixture: &mut Fixture) {
 #[test]
 fn denial_names_its_reason_from_version_6_on() {
     for (version, expected, blocked) in [
-        (ShardVersion::FLOORS, ["granted", "limit", "limit", "limit", "cost"], "limit"),
-        (ShardVersion::CREDITS, ["granted", "floor", "reserved", "limit", "cost"], "block"),
+        (ShardVersion::V5, ["granted", "limit", "limit", "limit", "cost"], "limit"),
+        (ShardVersion::V6, ["granted", "floor", "reserved", "limit", "cost"], "block"),
     ] {
         let mut fixture = Fixture::at(version, &[BUCKET]);
-        fixture.operate(ShardCommand::Reserve { check: check(0, 4), ttl: Micros(MINUTE) });
+        fixture.operate(ShardCommand::reserve(check(0, 4), Micros(MINUTE)));
         let checks = [(3, 0), (3, 1), (7, 0), (8, 0), (11, 0)];
         assert_eq!(checks.map(|(cost, floor)| reason(&mut fixture, cost, floor)), expected);
         block(&mut fixture);

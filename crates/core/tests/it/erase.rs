@@ -19,7 +19,7 @@ fn erase(fixture: &mut Fixture) -> Answer {
 }
 
 fn erasure(fixture: &Fixture) -> Erased {
-    fixture.shard.erasure(Stamp(fixture.now), &erase_command(0)).unwrap()
+    fixture.shard.billing().erasure(Stamp(fixture.now), &erase_command(0)).unwrap()
 }
 
 fn override_under_q(fixture: &mut Fixture) {
@@ -104,11 +104,11 @@ fn ids_of_erased_lots_stay_for_40_days() {
 
 #[test]
 fn key_that_returns_takes_only_corrections_of_its_new_charges() {
-    let mut fixture = Fixture::at(ShardVersion::SUBSCRIPTIONS, &[WINDOW]);
+    let mut fixture = Fixture::at(ShardVersion::V5, &[WINDOW]);
     install(&mut fixture, &TEAMS.replace(", credits = true", ""));
     join(&mut fixture, 0, "pro");
     let old = spend(&mut fixture, 50);
-    fixture.apply(ShardEntry::Upgrade(ShardVersion::SYNC));
+    fixture.apply(ShardEntry::Upgrade(ShardVersion::V6));
     assert_eq!(erase(&mut fixture), Answer::Undone(1));
     let [new, _] = [3, 7].map(|cost| spend(&mut fixture, cost));
     assert_eq!([old, new].map(|refund| fixture.operate(refund)), [0, 1].map(Answer::Undone));

@@ -50,7 +50,7 @@ fn reset(key: u64) -> ShardCommand {
 impl Fixture {
     fn new(algorithm: AlgorithmDef, escrow: u64) -> Self {
         let mut fixture = Fixture { shard: Shard::new(ShardId(1), HashRange::WHOLE), index: 0 };
-        fixture.apply(ShardEntry::Upgrade(ShardVersion::ESCROW));
+        fixture.apply(ShardEntry::Upgrade(ShardVersion::V3));
         assert_eq!(fixture.install(policies(1, algorithm, escrow)), Answer::Done);
         fixture
     }
@@ -83,7 +83,7 @@ impl Fixture {
     fn sweep(&mut self, stamp: i64) {
         for _ in 0..3 {
             let ticks = CommandList::of(vec![ShardCommand::Tick; 1_000]);
-            self.apply(ShardEntry::batch(ShardVersion::ESCROW, Stamp(stamp), [ticks]));
+            self.apply(ShardEntry::batch(ShardVersion::V3, Stamp(stamp), [ticks]));
         }
     }
 
@@ -142,7 +142,7 @@ fn only_the_next_entry_of_the_opening_term_follows_an_open_escrow() {
 fn escrow_entries_need_the_upgrade() {
     let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
     let refused = shard.apply_log_entry(Term(1), Index(1), &ShardEntry::OpenEscrow { stamp: Stamp(1) }, true);
-    assert_eq!(refused, Err(EntryError::BeforeUpgrade { batch: ShardVersion::ESCROW, shard: ShardVersion::FIRST }));
+    assert_eq!(refused, Err(EntryError::BeforeUpgrade { batch: ShardVersion::V3, shard: ShardVersion::FIRST }));
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn lost_grants_stay_unrefundable_after_many_forfeits() {
 fn forfeit_stores_no_keys_and_denies_from_the_default_state() {
     let mut fixture = Fixture::new(WINDOW, 3);
     fixture.forfeit(1);
-    let denies = |cost| fixture.shard.deny_from_state(Stamp(1), None, &check(1, cost), 0).is_some();
+    let denies = |cost| fixture.shard.deny_from_state(Stamp(1), None, quorate_core::CheckCommand::plain(&check(1, cost)), 0).is_some();
     assert_eq!((denies(7), denies(8)), (false, true));
     fixture.run(ShardCommand::Check(check(1, 8)));
     assert_eq!(fixture.shard.keys(), 0);

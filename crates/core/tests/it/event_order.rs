@@ -14,7 +14,7 @@ const DAILY: &str = "policy = [{ name = 'p', algorithm = 'fixed_window', limit =
 /// Delivers each event at its time, and returns the subscription at `t`.
 fn deliver<'a>(events: impl IntoIterator<Item = (i64, &'a PlanChange)>, t: i64) -> Subscription {
     let commands = events.into_iter().map(|(at, event)| (at, plan_command(event.clone())));
-    execute(ShardVersion::SUBSCRIPTIONS, DAILY, commands, t)
+    execute(ShardVersion::V5, DAILY, commands, t)
 }
 
 fn execute(
@@ -33,7 +33,7 @@ fn execute(
         assert!(matches!(answer, Answer::Undone(_)) || is_ignored, "{answer:?}");
     }
     subject.restart();
-    subject.shard().subscription(Stamp(t), &plan_command(cancel()))
+    subject.shard().billing().subscription(Stamp(t), &plan_command(cancel()))
 }
 
 fn in_order(events: &[PlanChange], t: i64) -> Subscription {

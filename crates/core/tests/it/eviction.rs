@@ -51,7 +51,7 @@ fn remaining(shard: &Shard, policy: u32, key: u64) -> u64 {
 const HOUR: Micros = caps::RESERVATION;
 
 fn reserve(limits: &[(u32, u64, u64)]) -> ShardCommand {
-    ShardCommand::Reserve { check: check_all(limits), ttl: HOUR }
+    ShardCommand::reserve(check_all(limits), HOUR)
 }
 
 /// Builds the settlement of a reservation that was the only command of the log entry at `index`.
@@ -366,7 +366,7 @@ fn shadow_policy_never_refuses_a_request() {
     // Beyond the cap on reservations per key, a shadow-mode reservation is granted but not charged.
     let held = caps::HOLDS_PER_KEY as u64;
     for at in 0..held + 3 {
-        let reserve = ShardCommand::Reserve { check: of(1), ttl: Micros(1_000_000) };
+        let reserve = ShardCommand::reserve(of(1), Micros(1_000_000));
         let reserved = decision(apply(&mut shard, 4 + at, 20, reserve));
         assert!(reserved.allowed);
         assert_eq!((reserved.limits[0].charged, reserved.degraded), (at < held, at >= held));

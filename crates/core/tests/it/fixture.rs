@@ -84,7 +84,7 @@ impl Fixture {
         assert_eq!(self.shard.verify(), Ok(()));
         let restored = Shard::restore(&mut snapshot(&self.shard).as_slice()).unwrap();
         assert_eq!((restored.digest(), restored.usage()), (self.shard.digest(), self.shard.usage()));
-        assert_eq!(restored.idempotency_usage(), self.shard.idempotency_usage());
+        assert_eq!(restored.inspect().idempotency_usage(), self.shard.inspect().idempotency_usage());
         self.shard = restored;
         results
     }
@@ -169,7 +169,7 @@ impl Fixture {
     }
 
     pub(crate) fn status(&self, number: u64) -> KeyStatus {
-        self.shard.key_status(Stamp(self.now), POLICY, key(number)).unwrap()
+        self.shard.inspect().key_status(Stamp(self.now), POLICY, key(number)).unwrap()
     }
 
     /// Returns a key's limit and remaining units.

@@ -46,22 +46,22 @@ fn grant_is_refused_uncharged_unless_its_refund_has_space() {
     for (number, receipt) in (1..).zip(receipts) {
         assert_eq!(fixture.run(refund(receipt, 2, number, 0)).answer, Answer::Undone(1));
     }
-    let usage = fixture.shard.idempotency_usage();
+    let usage = fixture.shard.inspect().idempotency_usage();
     assert_eq!((fixture.numbers(1), usage.keys, usage.handle_bytes), ((1_000, 999), 0, 17 * RECORD));
     let held = |share: MemoryShare| (share.budget == Budget::Handles).then_some((share.owner, share.held));
-    let held: Vec<_> = fixture.shard.memory_shares().into_iter().filter_map(held).collect();
+    let held: Vec<_> = fixture.shard.inspect().memory_shares().into_iter().filter_map(held).collect();
     assert_eq!(held, [(Owner::Principal("a".into()), 16 * RECORD), (Owner::Principal("b".into()), RECORD)]);
 
     fixture.now = MINUTE;
     fixture.run(ShardCommand::Tick);
-    assert_eq!(fixture.shard.idempotency_usage(), IdempotencyUsage::default());
+    assert_eq!(fixture.shard.inspect().idempotency_usage(), IdempotencyUsage::default());
 }
 
 #[test]
 fn denial_reserves_nothing() {
     let mut fixture = with_budget(1 << 20);
     assert!(!decision(fixture.run(refundable("a", 1_001)).answer).allowed);
-    assert_eq!(fixture.shard.idempotency_usage(), IdempotencyUsage::default());
+    assert_eq!(fixture.shard.inspect().idempotency_usage(), IdempotencyUsage::default());
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn grant_from_before_the_upgrade_is_corrected_once_and_may_use_all_free_space() 
 
 #[test]
 fn principal_stops_at_its_share_of_idempotency_keys() {
-    for (version, claim_bytes) in [(ShardVersion::SHARES, 164), (ShardVersion::REQUEST_IDS, 60)] {
+    for (version, claim_bytes) in [(ShardVersion::V4, 164), (ShardVersion::V5, 60)] {
         let mut fixture = Fixture::at(version, &[WINDOW]);
         fixture.run(ShardCommand::Bounds(Bounds { session_bytes: 7_200, ..Bounds::default() }));
         let mut claim = |owner, number| {
@@ -98,8 +98,8 @@ fn principal_stops_at_its_share_of_idempotency_keys() {
             [invalid(reasons::KEYS_FULL), Answer::Done, Answer::Done]
         );
         // The share is 6,400 bytes, and the last claim needs space for its estimate.
-        assert_eq!(fixture.shard.idempotency_usage().key_bytes, (claimed as u64 + 1) * claim_bytes);
-        assert_eq!(claimed, if version == ShardVersion::SHARES { 38 } else { 106 });
+        assert_eq!(fixture.shard.inspect().idempotency_usage().key_bytes, (claimed as u64 + 1) * claim_bytes);
+        assert_eq!(claimed, if version == ShardVersion::V4 { 38 } else { 106 });
     }
 }
 

@@ -33,7 +33,7 @@ fn only_an_open_policy_is_granted_early_and_forfeits() {
     open(&mut fixture, &[OTHER, OTHER, PolicyId(77)]);
     assert_eq!([POLICY, OTHER].map(|policy| is_early(&fixture, check_under(policy, 1, 1))), [false, true]);
     crash(&mut fixture);
-    let other = fixture.shard.key_status(Stamp(0), OTHER, fingerprint(OTHER, 1)).unwrap();
+    let other = fixture.shard.inspect().key_status(Stamp(0), OTHER, fingerprint(OTHER, 1)).unwrap();
     assert_eq!((fixture.numbers(1), fixture.status(1).forfeit, other.remaining), ((10_000, 10_000), None, 9_500));
 }
 
@@ -51,10 +51,10 @@ fn percentage_refers_to_the_limit_of_each_key() {
 
 #[test]
 fn escrow_that_was_opened_before_the_upgrade_is_forfeited_as_it_was_granted() {
-    let mut fixture = Fixture::at(ShardVersion::ESCROW, &[QUOTA]);
+    let mut fixture = Fixture::at(ShardVersion::V3, &[QUOTA]);
     fixture.operate(set_override(1, "limit = 1000", None));
     fixture.apply(ShardEntry::OpenEscrow { stamp: Stamp(0) });
-    fixture.apply(ShardEntry::Upgrade(ShardVersion::SHARES));
+    fixture.apply(ShardEntry::Upgrade(ShardVersion::V4));
     assert_eq!([500, 501].map(|cost| is_early(&fixture, check(1, cost))), [true, false]);
     crash(&mut fixture);
     assert_eq!(fixture.numbers(1), (1_000, 500));
@@ -87,10 +87,10 @@ fn escrow_stays_closed_while_unused_keys_have_nothing() {
 
 #[test]
 fn shard_of_version_3_refuses_an_opening_for_some_policies() {
-    let mut fixture = Fixture::at(ShardVersion::ESCROW, &[QUOTA]);
+    let mut fixture = Fixture::at(ShardVersion::V3, &[QUOTA]);
     let (entry, mut bytes) = (ShardEntry::OpenEscrowFor { stamp: Stamp(5), policies: vec![OTHER] }, Vec::new());
     let refused = fixture.shard.apply_log_entry(Term(1), Index(9), &entry, true);
-    assert_eq!(refused, Err(EntryError::BeforeUpgrade { batch: ShardVersion::SHARES, shard: ShardVersion::ESCROW }));
+    assert_eq!(refused, Err(EntryError::BeforeUpgrade { batch: ShardVersion::V4, shard: ShardVersion::V3 }));
     entry.encode(&mut bytes);
     assert_eq!(bytes, [4, 8, 10, 1, 2]);
     bytes[0] = 3;

@@ -76,7 +76,7 @@ fn handle_works_once_and_is_refused_from_its_expiry_whatever_the_stamp() {
         fixture.now = now;
         assert_eq!(fixture.operate(spend(0, refund(receipt, 3)).unwrap()), invalid(reasons::HANDLE_EXPIRED));
     }
-    assert_eq!((fixture.numbers(1), fixture.shard.idempotency_usage().handles), ((10, 5), 0));
+    assert_eq!((fixture.numbers(1), fixture.shard.inspect().idempotency_usage().handles), ((10, 5), 0));
 }
 
 #[test]
@@ -101,11 +101,11 @@ fn backlog_of_expired_records_takes_no_capacity_and_ticks_free_it() {
     assert_eq!(fixture.shard.expires_at(), Some(Stamp(TTL)));
     fixture.now = TTL;
     set_budget(&mut fixture, 1);
-    assert!((1..9_000).contains(&fixture.shard.idempotency_usage().keys), "one entry does bounded work");
+    assert!((1..9_000).contains(&fixture.shard.inspect().idempotency_usage().keys), "one entry does bounded work");
     assert_eq!(fixture.operate(ShardCommand::claim(token(0, 1, Retention::Key))), Answer::Done);
     fixture.now = 2 * TTL;
     fixture.run(ShardCommand::Tick);
-    assert_eq!((fixture.shard.idempotency_usage(), fixture.shard.expires_at()), (IdempotencyUsage::default(), None));
+    assert_eq!((fixture.shard.inspect().idempotency_usage(), fixture.shard.expires_at()), (IdempotencyUsage::default(), None));
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn log_refuses_items_that_cannot_be_wrapped() {
         ShardEntry::decode(&[&[3, 7, 1, 0, 2, 0, 0, 1, 0, 7, body.len() as u8][..], &body].concat())
     };
     let claim = ShardCommand::claim(IdempotencyKey::new([0; 16], [0; 16], Retention::Key));
-    assert_eq!(entry(&[0]), Ok(ShardEntry::batch(ShardVersion::ESCROW, Stamp(0), [CommandList::of([claim])])));
+    assert_eq!(entry(&[0]), Ok(ShardEntry::batch(ShardVersion::V3, Stamp(0), [CommandList::of([claim])])));
     let nested = [&[2, 7, 34][..], &[0; 34]].concat();
     for item in [&[1, 0, 0][..], &nested, &[3]] {
         assert!(entry(item).unwrap_err().to_string().contains("an idempotent operation's item"), "{item:?}");
@@ -211,10 +211,10 @@ fn random_operation(random: &mut Random, now: i64, receipt: Receipt) -> ShardCom
     let command = match random.up_to(7) {
         0 => return ShardCommand::claim(token),
         1 => ShardCommand::Check(check),
-        2 => ShardCommand::Reserve { check, ttl },
+        2 => ShardCommand::reserve(check, ttl),
         3 => refund(receipt, cost),
         4 => settle(receipt, cost, random.up_to(6)),
-        5 => ShardCommand::CheckWithLimits { check, limits: vec![Some(12)], ttl: Some(ttl), windows: Vec::new() },
+        5 => ShardCommand::from_check(check, quorate_core::CheckKind::Reserve(ttl), &[quorate_core::LimitOptions { limit: Some(12), ..Default::default() }]),
         6 => ShardCommand::Adjust { policy: POLICY, key: key(1), units: cost as i64 - 2, window: None },
         _ => ShardCommand::Renew { receipt: receipt.position(), charges: vec![charge(1, 1)] },
     };
@@ -245,7 +245,7 @@ fn random_histories_match_a_map_of_first_answers() {
             let (expected, found) = (model.expect(body), real.run(operation.clone()));
             assert_eq!(found, expected, "seed {seed}: {operation:?}");
             assert_eq!(real.status(1), model.plain.status(1), "seed {seed}: {operation:?}");
-            let usage = real.shard.idempotency_usage();
+            let usage = real.shard.inspect().idempotency_usage();
             assert_eq!(usage.keys + usage.handles, model.firsts.len() as u64, "seed {seed}");
             repeats += u32::from(found.receipt.index < Index(real.index));
             receipt = found.receipt;

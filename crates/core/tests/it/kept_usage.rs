@@ -48,7 +48,7 @@ fn known_key_in_a_full_shard_drops_its_oldest_totals_and_is_served() {
         fixture.now += MINUTE;
     }
     let kept = Vec::from_iter(usage(&fixture, 0).iter().map(|row| row.used / 2));
-    assert_eq!((kept, fixture.shard.dropped_totals().0), (vec![6, 7, 8, 9, 10, 11, 12, 0], 5));
+    assert_eq!((kept, fixture.shard.inspect().dropped_totals().0), (vec![6, 7, 8, 9, 10, 11, 12, 0], 5));
 }
 
 #[test]

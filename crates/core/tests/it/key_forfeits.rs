@@ -24,7 +24,7 @@ fn assign_at(fixture: &mut Fixture, plan: &str, hour: u8) {
 fn remaining_at(fixture: &mut Fixture, now: i64) -> u64 {
     fixture.now = now;
     fixture.sweep();
-    fixture.shard.key_status(Stamp(now), POLICY, fingerprint(0, 0)).unwrap().remaining
+    fixture.shard.inspect().key_status(Stamp(now), POLICY, fingerprint(0, 0)).unwrap().remaining
 }
 
 #[test]
@@ -73,10 +73,10 @@ fn forfeit_after_the_end_of_an_override_adds_to_the_keys_own() {
 
 #[test]
 fn fraction_from_before_the_upgrade_follows_keys_only_after_it() {
-    let mut fixture = Fixture::at(ShardVersion::SHARES, &[DAILY]);
+    let mut fixture = Fixture::at(ShardVersion::V4, &[DAILY]);
     fixture.forfeit();
     fixture.operate(set_override(1, "window = '7d'", None));
-    fixture.apply(ShardEntry::Upgrade(ShardVersion::KEY_FORFEITS));
+    fixture.apply(ShardEntry::Upgrade(ShardVersion::V5));
     fixture.operate(set_override(2, "window = '7d'", None));
     assert_eq!(
         [fixture.numbers(1), fixture.numbers(2)],

@@ -149,7 +149,7 @@ fn bucket_with_many_reservations_decides_alike_across_the_upgrade() {
             fixture.now += SECOND / 2;
             if step < 12 {
                 let ttl = Micros((3 + step * 7 % 11) * SECOND);
-                answers.push(decision(fixture.operate(ShardCommand::Reserve { check: fixture::check(0, 7), ttl })));
+                answers.push(decision(fixture.operate(ShardCommand::reserve(fixture::check(0, 7), ttl))));
             }
             answers.push(fixture.check(0, 2));
         }

@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod compat;
 mod corruption;
 mod credit_histories;
 mod credits;

@@ -5,7 +5,7 @@ use quorate_core::*;
 use crate::fixture::*;
 
 fn with_limit(cost: u64, limit: u64) -> ShardCommand {
-    ShardCommand::CheckWithLimits { check: check(1, cost), limits: vec![Some(limit)], ttl: None, windows: Vec::new() }
+    ShardCommand::from_check(check(1, cost), quorate_core::CheckKind::Check, &[quorate_core::LimitOptions { limit: Some(limit), ..Default::default() }])
 }
 
 #[test]

@@ -94,7 +94,7 @@ fn only_the_denial_that_starts_a_block_needs_the_log() {
     let mut fixture = blocking(WINDOW);
     fixture.take(1, 10);
     let is_unlogged = |fixture: &mut Fixture| {
-        let from_state = fixture.shard.deny_from_state(Stamp(0), None, &check(1, 1), 0).is_some();
+        let from_state = fixture.shard.deny_from_state(Stamp(0), None, quorate_core::CheckCommand::plain(&check(1, 1)), 0).is_some();
         fixture.apply(ShardEntry::OpenEscrow { stamp: Stamp(0) });
         let group = &mut CommandList::of([ShardCommand::Check(check(1, 1))]);
         let decision = Lookahead::default().decide(&fixture.shard, 1, Stamp(0), group, true);
@@ -136,7 +136,7 @@ fn calendar_windows_and_permits_can_be_settled() {
         let mut fixture = Fixture::new(policy);
         for (actual, remaining) in [(1, 9), (6, 3)] {
             let ttl = Micros(SECOND);
-            let reserved = fixture.run(ShardCommand::Reserve { check: check(1, 4), ttl }).receipt;
+            let reserved = fixture.run(ShardCommand::reserve(check(1, 4), ttl)).receipt;
             let (charges, actual) = (vec![charge(1, 4)].into(), vec![Cost::new(actual).unwrap()].into());
             fixture.run(ShardCommand::Settle {
                 receipt: reserved.position(),

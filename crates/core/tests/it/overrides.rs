@@ -14,7 +14,7 @@ fn remove(number: u64) -> ShardCommand {
 fn listed(shard: &Shard, now: i64) -> Vec<String> {
     let (mut keys, mut next) = (Vec::new(), Some(Cursor::default()));
     while let Some(cursor) = next {
-        let page = shard.overrides(Stamp(now), Some(POLICY), Cursor::from_bytes(&cursor.to_bytes()).unwrap(), 7);
+        let page = shard.inspect().overrides(Stamp(now), Some(POLICY), Cursor::from_bytes(&cursor.to_bytes()).unwrap(), 7);
         assert!(page.overrides.len() <= 7);
         keys.extend(page.overrides.iter().map(|(_, value)| value.key.clone()));
         next = page.next;
@@ -36,7 +36,7 @@ fn override_ends_at_its_microsecond_and_is_then_swept() {
         assert!(fixture.shard.expires_at() <= Some(Stamp(SECOND)));
         fixture.now = DAY;
         fixture.sweep();
-        assert_eq!((fixture.shard.usage(), fixture.shard.override_count()), (Usage::default(), 0), "{policy}");
+        assert_eq!((fixture.shard.usage(), fixture.shard.inspect().override_count()), (Usage::default(), 0), "{policy}");
     }
 }
 
@@ -118,10 +118,10 @@ fn reset_keeps_an_override_and_another_algorithm_removes_it() {
     fixture.operate(set_override(1, "limit = 100, reason = 'trial'", None));
     fixture.take(1, 60);
     assert_eq!((fixture.reset(1), fixture.reset(1)), (Answer::Undone(1), Answer::Undone(0)));
-    let explained = fixture.shard.explain(Stamp(0), |_| key(1));
+    let explained = fixture.shard.inspect().explain(Stamp(0), |_| key(1));
     assert_eq!((explained[0].remaining, explained[0].has_state), (100, false));
     assert_eq!(explained[0].overridden.as_ref().unwrap().reason, "trial");
-    assert_eq!(fixture.shard.explain(Stamp(0), |_| key(2)), []);
+    assert_eq!(fixture.shard.inspect().explain(Stamp(0), |_| key(2)), []);
     fixture.install(PERMITS);
     fixture.install(LOG);
     assert_eq!((fixture.numbers(1), listed(&fixture.shard, 0).len()), ((10, 10), 0));
@@ -138,7 +138,7 @@ fn override_that_does_not_suit_the_policy_is_refused() {
 fn overridden_key_is_not_leased() {
     let mut fixture = Fixture::new(&format!("{BUCKET}, lease = 5"));
     fixture.operate(set_override(1, "capacity = 100", Some(5)));
-    let lease = ShardCommand::Lease { check: check(1, 5), ttl: Micros(SECOND) };
+    let lease = ShardCommand::lease(check(1, 5), Micros(SECOND));
     assert_eq!(fixture.operate(lease.clone()), invalid(reasons::LEASE_OVERRIDDEN));
     fixture.now = 5;
     assert_eq!(decision(fixture.operate(lease)).limits[0].remaining, 5);
@@ -167,7 +167,7 @@ fn listing_returns_each_override_once_and_a_capture_does_not_see_later_ones() {
     (300..400).for_each(|key| set(&mut shard, key));
     let keys = listed(&shard, 0);
     assert_eq!((keys.len(), keys.iter().collect::<BTreeSet<_>>().len()), (400, 400));
-    assert_eq!(shard.overrides(Stamp(0), Some(PolicyId(2)), Cursor::default(), 7).overrides, []);
+    assert_eq!(shard.inspect().overrides(Stamp(0), Some(PolicyId(2)), Cursor::default(), 7).overrides, []);
     let mut written = Vec::new();
     captured.write(&mut written).unwrap();
     assert_eq!(written, before);
@@ -193,7 +193,7 @@ fn early_grant_waits_for_an_override_in_flight_and_for_one_with_an_end() {
 
 #[test]
 fn key_with_its_own_window_keeps_its_refunds_after_a_new_kind_of_window() {
-    for (version, is_refunded) in [(ShardVersion::SUBSCRIPTIONS, false), (ShardVersion::NEWEST, true)] {
+    for (version, is_refunded) in [(ShardVersion::V5, false), (ShardVersion::NEWEST, true)] {
         let mut fixture = Fixture::at(version, &[&format!("{WINDOW}, align = 'first_use'")]);
         fixture.operate(set_override(1, "window = '1h'", None));
         let void = fixture.take(1, 1);
@@ -208,7 +208,7 @@ fn key_with_its_own_window_keeps_its_refunds_after_a_new_kind_of_window() {
 
 #[test]
 fn charge_under_a_larger_bucket_stays_void_after_a_second_override() {
-    for (version, remaining) in [(ShardVersion::SUBSCRIPTIONS, 10), (ShardVersion::NEWEST, 0)] {
+    for (version, remaining) in [(ShardVersion::V5, 10), (ShardVersion::NEWEST, 0)] {
         for until in [None, Some(SECOND)] {
             let mut fixture = Fixture::at(version, &[BUCKET]);
             fixture.operate(set_override(1, "capacity = 1000000, refill = '1000/s'", None));
@@ -233,7 +233,7 @@ fn charge_under_a_larger_bucket_stays_void_after_a_second_override() {
 fn charge_from_before_a_lowered_capacity_stays_void_after_an_override() {
     // The larger bucket takes 69 days to refill.
     let larger = "algorithm = 'token_bucket', capacity = 1000000, refill = '10/m'";
-    for (version, remaining) in [(ShardVersion::CREDITS, 10), (ShardVersion::NEWEST, 0)] {
+    for (version, remaining) in [(ShardVersion::V6, 10), (ShardVersion::NEWEST, 0)] {
         for (has_override_first, cost) in [(false, 1_000_000), (false, 500_000), (true, 1_000_000)] {
             let mut fixture = Fixture::at(version, &[larger]);
             if has_override_first {
@@ -261,7 +261,7 @@ fn charge_from_before_a_lowered_capacity_stays_void_after_an_override() {
 
 #[test]
 fn reset_voids_a_charge_that_an_adjustment_and_a_refund_have_hidden() {
-    for (version, remaining) in [(ShardVersion::SUBSCRIPTIONS, 2), (ShardVersion::NEWEST, 0)] {
+    for (version, remaining) in [(ShardVersion::V5, 2), (ShardVersion::NEWEST, 0)] {
         for policy in [WINDOW, LOG, COUNTER, DAILY] {
             let mut fixture = Fixture::at(version, &[policy]);
             let (hidden, other) = (fixture.take(1, 2), fixture.take(1, 5));

@@ -55,7 +55,7 @@ pub(crate) fn join(fixture: &mut Fixture, key: usize, plan: &str) -> Answer {
 }
 
 pub(crate) fn usage(fixture: &Fixture, key: usize) -> Vec<WindowUsage> {
-    fixture.shard.key_usage(Stamp(fixture.now), POLICY, fingerprint(0, key), key_text(key).as_bytes()).unwrap()
+    fixture.shard.billing().key_usage(Stamp(fixture.now), POLICY, fingerprint(0, key), key_text(key).as_bytes()).unwrap()
 }
 
 /// Returns the day of the start, the plan, the total and the limit of each of a key's windows.
@@ -150,7 +150,7 @@ fn new_anchor_of_a_plan_voids_no_charge_of_a_key_that_has_its_own() {
         )
     };
     // Below version 6, a replica must decide as the released ones do.
-    for (version, of_anchored) in [(ShardVersion::NEWEST, 1), (ShardVersion::SUBSCRIPTIONS, 0)] {
+    for (version, of_anchored) in [(ShardVersion::NEWEST, 1), (ShardVersion::V5, 0)] {
         let mut fixture = Fixture::at(version, &[WINDOW]);
         install(&mut fixture, &policies(10));
         let noon = Some("1970-01-01T12:00:00Z".parse().unwrap());
@@ -180,13 +180,13 @@ fn shadow_mode_and_settlements_count_in_full() {
     assert!(decision(charge(&mut fixture, 0, 25)).shadow_denied);
     let ttl = Micros(MINUTE);
     let Receipt { stamp: at, index, place, .. } =
-        named(&mut fixture, 1, ShardCommand::Reserve { check: check(1, 0), ttl }).receipt;
+        named(&mut fixture, 1, ShardCommand::reserve(check(1, 0), ttl)).receipt;
     let charges =
         [Charge { policy: POLICY, key: fingerprint(0, 1), cost: Cost::ZERO, mark: None }].into_iter().collect();
     let actual = [Cost::new(40).unwrap()].into_iter().collect();
     fixture.sweep();
     fixture.operate(ShardCommand::Settle { receipt: Position { index, place }, at, ttl, charges, actual });
-    let page = fixture.shard.recorded_usage(Stamp(DAY), POLICY, Cursor::default(), 10);
+    let page = fixture.shard.billing().recorded_usage(Stamp(DAY), POLICY, Cursor::default(), 10);
     let totals: BTreeSet<_> = page.items.iter().map(|it| (&*it.key, it.used, it.has_ended)).collect();
     assert_eq!(totals, [(&b"key 0"[..], 25, true), (b"key 1", 40, true)].into());
 }
@@ -199,7 +199,7 @@ fn full_shard_refuses_what_it_could_not_record_and_keeps_its_assignments() {
     let granted =
         (0..100).take_while(|key| charge(&mut fixture, *key, 1) != Answer::Refused(Refusal::TableFull)).count();
     assert!((5..100).contains(&granted), "{granted}");
-    let listed = fixture.shard.recorded_usage(Stamp(0), POLICY, Cursor::default(), 100).items;
+    let listed = fixture.shard.billing().recorded_usage(Stamp(0), POLICY, Cursor::default(), 100).items;
     assert_eq!(listed.len(), granted);
     assert!((200..300).any(|key| join(&mut fixture, key, "pro") == Answer::Refused(Refusal::TableFull)));
     assert_eq!(join(&mut fixture, 0, "max"), Answer::Undone(1), "a change of plan needs no memory");
@@ -214,15 +214,15 @@ fn listings_name_each_key_once_across_a_split() {
         join(&mut fixture, key, "pro");
         charge(&mut fixture, key, 50);
     }
-    let first = fixture.shard.recorded_usage(Stamp(0), POLICY, Cursor::default(), KEYS / 2);
+    let first = fixture.shard.billing().recorded_usage(Stamp(0), POLICY, Cursor::default(), KEYS / 2);
     let split = ShardEntry::Split { stamp: Stamp(0), child: ShardId(2), at: 1 << 63 };
     fixture.shard.apply_log_entry(Term(1), Index(fixture.index + 1), &split, true).unwrap();
     let halves = [fixture.shard.take_child().unwrap(), fixture.shard];
-    let rest = halves.iter().flat_map(|half| half.recorded_usage(Stamp(0), POLICY, first.next.unwrap(), KEYS).items);
+    let rest = halves.iter().flat_map(|half| half.billing().recorded_usage(Stamp(0), POLICY, first.next.unwrap(), KEYS).items);
     let rows: Vec<_> = first.items.iter().cloned().chain(rest).collect();
     assert!(rows.iter().all(|row| (row.used, row.limit) == (50, Some(100))));
     assert_eq!((rows.len(), BTreeSet::from_iter(rows.iter().map(|row| &row.key)).len()), (KEYS, KEYS));
-    let members = halves.each_ref().map(|half| half.assignments(Some("pro"), Cursor::default(), KEYS).items.len());
+    let members = halves.each_ref().map(|half| half.billing().assignments(Some("pro"), Cursor::default(), KEYS).items.len());
     assert!(members[0] > 0 && members[1] > 0 && members[0] + members[1] == KEYS, "{members:?}");
 }
 
@@ -241,7 +241,7 @@ fn totals_of_version_4_equal_those_of_the_model() {
                  plan = [{{ name = 'pro', limits.p = {{ {pro} }} }}]"
             )
         };
-        let mut fixture = Fixture::at(ShardVersion::SHARES, &[WINDOW]);
+        let mut fixture = Fixture::at(ShardVersion::V4, &[WINDOW]);
         let mut policy = install(&mut fixture, &draw(random));
         let mut model = Key::new(Rule::from(&policy.algorithm)).with_totals();
         let key = fingerprint(0, 0);
@@ -335,7 +335,7 @@ fn first_plan_of_a_policy_keeps_the_refunds_from_before_an_assignment() {
             plan = [{{ name = 'pro', limits.q = {{ window = '1h' }} {limit} }}]"
         )
     };
-    for (version, undone) in [(ShardVersion::SUBSCRIPTIONS, 0), (ShardVersion::NEWEST, 1)] {
+    for (version, undone) in [(ShardVersion::V5, 0), (ShardVersion::NEWEST, 1)] {
         let mut fixture = Fixture::at(version, &[WINDOW]);
         install(&mut fixture, &file(""));
         let receipts = [(); 2].map(|()| fixture.run(ShardCommand::Check(check(0, 4))).receipt);
@@ -447,7 +447,7 @@ fn position_of_a_first_plan_is_stored_as_released() {
             plan = [{{ name = 'free', limits.{policy}.window = '1h' }}, {{ name = 'pro', limits.{policy}.window = '1s' }}]"
         )
     };
-    let mut fixture = Fixture::at(ShardVersion::CREDITS, &[WINDOW]);
+    let mut fixture = Fixture::at(ShardVersion::V6, &[WINDOW]);
     install(&mut fixture, &file("q"));
     charge(&mut fixture, 0, 4);
     // The position's entry lies between those of the two plans.
@@ -476,7 +476,7 @@ fn boundary_of_a_bucket_is_stored_as_released_up_to_the_end_of_time() {
         fixture.operate(assign(0, last_plan.map(|plan| Assignment::new(key_text(0), plan)), false));
         snapshot_hash(&fixture)
     };
-    let hashes = [ShardVersion::SHARES, ShardVersion::SUBSCRIPTIONS, ShardVersion::CREDITS].map(|version| {
+    let hashes = [ShardVersion::V4, ShardVersion::V5, ShardVersion::V6].map(|version| {
         [(0, None), (0, Some("fast")), (caps::LONGEST_US - 9 * DAY, Some("fast"))]
             .map(|(now, plan)| hash(version, now, plan))
     });

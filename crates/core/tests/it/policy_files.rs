@@ -11,7 +11,6 @@ use quorate_core::policy::file;
 use quorate_core::{AlgorithmDef, Cost, Micros, Mode, OnFull, OnUnavailable, PolicyDef, Rate, caps};
 
 #[test]
-#[allow(deprecated, reason = "the files pin the messages of the released `parse`")]
 fn errors_match_the_golden_files() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/policy_files");
     let mut seen = 0;
@@ -22,7 +21,7 @@ fn errors_match_the_golden_files() {
         }
         seen += 1;
         let name = path.file_name().unwrap().to_str().unwrap();
-        let problems = file::parse(&fs::read_to_string(&path).unwrap(), name).unwrap_err();
+        let problems = file::parse_file(&fs::read_to_string(&path).unwrap(), name).unwrap_err();
         let errors: String = problems.iter().map(|problem| format!("{problem}\n")).collect();
         let golden = path.with_extension("txt");
         if std::env::var_os("QUORATE_BLESS").is_some() {

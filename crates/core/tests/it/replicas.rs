@@ -153,10 +153,7 @@ fn amendments_and_full_policy_sets_give_the_same_state() {
                         .map(|new| in_force.get(new.id).filter(|_| !generator.rng.one_in(4)).unwrap_or(new).clone());
                     let set = PolicyDefs::new(drawn.version(), policies);
                     let change = PolicyChange::new(in_force, &set);
-                    match change {
-                        PolicyChange::Amend { .. } => amendments += 1,
-                        _ => sets += 1,
-                    }
+                    *(if change.is_amendment() { &mut amendments } else { &mut sets }) += 1;
                     (command, other) = (install(&set), ShardCommand::ChangePolicies(change));
                 }
                 let (batch, mut bytes) = (alone_at(stamp, command), vec![]);

@@ -30,7 +30,7 @@ fn resent_frame_gets_its_unrecorded_denial_and_another_frame_is_not_charged_agai
     let granted = send(&mut fixture, session, 1, request(1, 10, false));
     let denied = send(&mut fixture, session, 2, request(2, 1, false));
     assert_eq!([&granted, &denied].map(|result| decision(result.answer.clone()).allowed), [true, false]);
-    assert_eq!(fixture.shard.idempotency_usage().keys, 1);
+    assert_eq!(fixture.shard.inspect().idempotency_usage().keys, 1);
 
     fixture.now = MINUTE;
     assert_eq!(send(&mut fixture, session, 1, request(1, 10, false)), granted);
@@ -46,7 +46,7 @@ fn denials_and_releases_each_stop_at_a_quarter_while_grants_go_on() {
     fixture.run(ShardCommand::Bounds(Bounds { session_bytes: 4_500, ..Bounds::default() }));
     let refused =
         (1..50).find(|number| fixture.run(request(*number, 11, true)).answer == invalid(reasons::DENIALS_FULL));
-    assert_eq!((refused, fixture.shard.idempotency_usage().key_bytes), (Some(15), 14 * 70));
+    assert_eq!((refused, fixture.shard.inspect().idempotency_usage().key_bytes), (Some(15), 14 * 70));
     assert!(!decision(fixture.run(request(15, 11, false)).answer).allowed);
 
     let refund = ShardCommand::Refund { receipt: Position::default(), at: Stamp(0), charges: [charge(2, 1)].into() };
@@ -54,12 +54,12 @@ fn denials_and_releases_each_stop_at_a_quarter_while_grants_go_on() {
         let release = once(number, refund.clone(), |options| options.class = RecordClass::Release);
         assert_eq!(fixture.run(release).answer, Answer::Undone(0));
     }
-    assert_eq!(fixture.shard.idempotency_usage().key_bytes, 14 * 70 + 16 * 61);
+    assert_eq!(fixture.shard.inspect().idempotency_usage().key_bytes, 14 * 70 + 16 * 61);
     assert!((200..210).all(|number| decision(fixture.run(request(number, 1, true)).answer).allowed));
 
     fixture.now = 10 * MINUTE;
     fixture.run(ShardCommand::Tick);
-    assert_eq!(fixture.shard.idempotency_usage(), IdempotencyUsage::default());
+    assert_eq!(fixture.shard.inspect().idempotency_usage(), IdempotencyUsage::default());
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn split_gains_nothing_while_one_key_has_the_records() {
             let command = once(1000 * keys + number, ShardCommand::Check(check(number % keys, 0)), |_| {});
             shard.apply_command(Term(1), Index(1000 * keys + number), Stamp(0), &command);
         }
-        assert_eq!(shard.would_gain_from_split(Budget::IdempotencyKeys), gains);
+        assert_eq!(shard.inspect().would_gain_from_split(Budget::IdempotencyKeys), gains);
     }
 }
 
@@ -104,7 +104,7 @@ fn each_half_of_a_split_keeps_the_records_that_it_can_be_asked_for() {
             assert!(half.shard.expires_at().is_some_and(|due| due <= half.shard.stamp()));
             half.run(ShardCommand::Tick);
         }
-        let usage = half.shard.idempotency_usage();
+        let usage = half.shard.inspect().idempotency_usage();
         assert_eq!([usage.keys, usage.handles], others.map(|count| own.len() as u64 + count));
         for &number in own {
             assert_eq!(half.run(reserving(number, check(number, 1))), answers[number as usize]);

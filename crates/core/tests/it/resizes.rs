@@ -9,7 +9,7 @@ fn resize(fixture: &mut Fixture, generation: u64, bounds: [u64; 4]) -> bool {
 }
 
 fn bounds(fixture: &Fixture) -> [u64; 4] {
-    Budget::ALL.map(|budget| fixture.shard.budget(budget).bound)
+    Budget::ALL.map(|budget| fixture.shard.inspect().budget(budget).bound)
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn mostly_shadow(version: ShardVersion, fields: &str) -> Fixture {
 fn cut_evicts_shadow_keys_but_no_enforced_key_or_override() {
     let mut fixture = mostly_shadow(ShardVersion::NEWEST, WINDOW);
     fixture.run(set_override(1, "limit = 3", None));
-    let keys = |fixture: &Fixture| (fixture.shard.keys(), fixture.shard.evictable(Budget::Keys));
+    let keys = |fixture: &Fixture| (fixture.shard.keys(), fixture.shard.inspect().evictable(Budget::Keys));
     assert!(!resize(&mut fixture, 0, [36, 1 << 20, 0, 0]));
     assert_eq!(keys(&fixture), (64, 56));
     assert!(resize(&mut fixture, 1, [36, 1 << 20, 0, 0]));
@@ -71,7 +71,7 @@ fn cut_evicts_shadow_keys_but_no_enforced_key_or_override() {
 #[test]
 fn cut_of_bytes_evicts_shadow_logs() {
     let mut fixture = mostly_shadow(ShardVersion::NEWEST, LOG);
-    let half = fixture.shard.evictable(Budget::LogBytes) / 2;
+    let half = fixture.shard.inspect().evictable(Budget::LogBytes) / 2;
     assert!(resize(&mut fixture, 1, [72, Budget::bound_for(half), 0, 0]));
     assert_eq!((fixture.shard.keys(), fixture.shard.usage().log_bytes), (36, half));
 }
@@ -79,9 +79,9 @@ fn cut_of_bytes_evicts_shadow_logs() {
 #[test]
 fn cut_evicts_no_recorded_usage_and_nothing_below_version_6() {
     let recording = format!("{DAILY}, record_usage = true");
-    for (version, fields) in [(ShardVersion::NEWEST, &*recording), (ShardVersion::REQUEST_IDS, WINDOW)] {
+    for (version, fields) in [(ShardVersion::NEWEST, &*recording), (ShardVersion::V5, WINDOW)] {
         let mut fixture = mostly_shadow(version, fields);
         assert!(!resize(&mut fixture, 1, [36, 1 << 20, 0, 0]));
-        assert_eq!((fixture.shard.keys(), fixture.shard.evictable(Budget::Keys)), (64, 0));
+        assert_eq!((fixture.shard.keys(), fixture.shard.inspect().evictable(Budget::Keys)), (64, 0));
     }
 }

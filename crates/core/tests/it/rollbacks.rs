@@ -66,7 +66,7 @@ impl Leader {
     }
 
     fn remaining(&self) -> u64 {
-        self.shard.key_status(Stamp(self.now), POLICY, key(1)).unwrap().remaining
+        self.shard.inspect().key_status(Stamp(self.now), POLICY, key(1)).unwrap().remaining
     }
 }
 
@@ -75,7 +75,7 @@ fn take(cost: u64) -> ShardCommand {
 }
 
 fn reserve(cost: u64, ttl: i64) -> ShardCommand {
-    ShardCommand::Reserve { check: check(1, cost), ttl: Micros(ttl) }
+    ShardCommand::reserve(check(1, cost), Micros(ttl))
 }
 
 fn adjust(units: i64) -> ShardCommand {
@@ -177,7 +177,7 @@ fn rollback_returns_nothing_of_a_larger_plan() {
         leader.run(take.clone());
         let charges = [Charge { policy: POLICY, key, cost, mark: None }].into();
         leader.run(ShardCommand::Refund { receipt: grant.position(), at: grant.stamp, charges }.into_rollback());
-        let status = leader.shard.key_status(Stamp(leader.now), POLICY, key).unwrap();
+        let status = leader.shard.inspect().key_status(Stamp(leader.now), POLICY, key).unwrap();
         assert_eq!((status.limit, status.remaining), (200, 82));
     }
 }
@@ -213,9 +213,6 @@ fn rollback_releases_a_hold_and_a_refund_keeps_its_rule() {
     assert_eq!(leader.remaining(), 46);
     leader.run(refund(grant, 10));
     assert_eq!(leader.remaining(), 50);
-    let mut old = refund(grant, 10).into_rollback();
-    old.downgrade_to(ShardVersion::for_cluster(6));
-    assert_eq!(old, refund(grant, 10));
 }
 
 /// Compares a bucket with one that has seen only the use that was not undone. That use is all that the limit is about.

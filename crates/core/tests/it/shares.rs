@@ -31,7 +31,7 @@ fn flood(fixture: &mut Fixture, policy: PolicyId, keys: Range<u64>) -> usize {
 }
 
 fn share(fixture: &Fixture, budget: Budget, policy: PolicyId) -> (u64, u64, Option<Stamp>) {
-    let mut shares = fixture.shard.memory_shares().into_iter();
+    let mut shares = fixture.shard.inspect().memory_shares().into_iter();
     let share = shares.find(|share| (share.budget, &share.owner) == (budget, &Owner::Policy(policy))).unwrap();
     (share.held, share.most, share.refused_at)
 }
@@ -83,9 +83,9 @@ fn policy_that_evicts_takes_its_own_keys() {
 #[test]
 fn state_from_before_the_upgrade_stays_above_its_share() {
     let evicting = format!("{WINDOW}, on_full = 'evict'");
-    let mut fixture = bounded(ShardVersion::ESCROW, &[&evicting, &evicting, WINDOW], 90, u64::MAX);
+    let mut fixture = bounded(ShardVersion::V3, &[&evicting, &evicting, WINDOW], 90, u64::MAX);
     assert_eq!((flood(&mut fixture, POLICY, 0..90), fixture.shard.usage().evicted), (90, 0));
-    fixture.apply(ShardEntry::Upgrade(ShardVersion::SHARES));
+    fixture.apply(ShardEntry::Upgrade(ShardVersion::V4));
     assert_eq!((flood(&mut fixture, POLICY, 0..90), share(&fixture, Budget::Keys, POLICY)), (90, (90, 80, None)));
     assert_eq!((flood(&mut fixture, SECOND_POLICY, 0..1), flood(&mut fixture, THIRD_POLICY, 0..1)), (1, 0));
     assert_eq!(fixture.shard.keys(), 90);

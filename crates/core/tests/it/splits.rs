@@ -65,7 +65,7 @@ fn check_both(first: u64, second: u64) -> ShardCommand {
 }
 
 fn listed(fixture: &Fixture) -> Vec<String> {
-    let page = fixture.shard.overrides(Stamp(fixture.now), None, Cursor::default(), 10);
+    let page = fixture.shard.inspect().overrides(Stamp(fixture.now), None, Cursor::default(), 10);
     page.overrides.iter().map(|(_, value)| value.key.clone()).collect()
 }
 
@@ -80,7 +80,7 @@ fn keys_keep_their_usage_on_the_side_that_owns_them() {
         assert_eq!(parent.shard.arc(), HashRange { start: 0, end_inclusive: LOW });
         assert_eq!(child.shard.arc(), HashRange { start: HIGH, end_inclusive: u64::MAX });
         assert_eq!((child.shard.id(), child.shard.stamp()), (CHILD, Stamp(SECOND)));
-        assert_eq!((parent.shard.parent(), child.shard.parent()), (None, Some(ShardId(1))));
+        assert_eq!((parent.shard.inspect().parent(), child.shard.inspect().parent()), (None, Some(ShardId(1))));
         assert_eq!((parent.numbers(LOW), child.numbers(HIGH)), ((10, 7), (10, 6)), "{policy}");
         assert_eq!((parent.take(LOW, 7).shard, child.take(HIGH, 6).shard), (ShardId(1), CHILD));
         assert!(!parent.check(LOW, 1).allowed && !child.check(HIGH, 1).allowed, "{policy}");
@@ -98,7 +98,7 @@ fn each_side_refuses_the_keys_of_the_other() {
         assert_eq!(side.adjust(foreign, 1), invalid(reasons::MOVED));
         assert_eq!(side.reset(foreign), invalid(reasons::MOVED));
         assert_eq!(side.operate(set_override(foreign, "limit = 5", None)), invalid(reasons::MOVED));
-        assert!(side.shard.key_status(Stamp(0), POLICY, key(foreign)).is_none());
+        assert!(side.shard.inspect().key_status(Stamp(0), POLICY, key(foreign)).is_none());
     }
 }
 
@@ -149,7 +149,7 @@ fn each_side_refunds_its_part_of_an_earlier_grant() {
 fn child_settles_an_earlier_reservation() {
     let mut parent = Fixture::new(WINDOW);
     let ttl = Micros(MINUTE);
-    let receipt = parent.run(ShardCommand::Reserve { check: check(HIGH, 6), ttl }).receipt;
+    let receipt = parent.run(ShardCommand::reserve(check(HIGH, 6), ttl)).receipt;
     let mut child = split(&mut parent);
     let (charges, actual) = ([charge(HIGH, 6)].into_iter().collect(), Cost::new(2).into_iter().collect());
     let settle = ShardCommand::Settle { receipt: receipt.position(), at: receipt.stamp, ttl, charges, actual };
@@ -185,7 +185,7 @@ fn overrides_are_inherited_and_listed_by_one_side() {
         parent.sweep();
         child.sweep();
     }
-    assert_eq!((parent.shard.override_count(), child.shard.override_count()), (1, 1));
+    assert_eq!((parent.shard.inspect().override_count(), child.shard.inspect().override_count()), (1, 1));
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn sweep_drops_foreign_keys_and_the_counts_add_up() {
         }
         let before = parent.shard.usage();
         let mut child = split(&mut parent);
-        assert_eq!((child.shard.usage(), child.shard.has_foreign_keys()), (before, true), "{policy}");
+        assert_eq!((child.shard.usage(), child.shard.inspect().has_foreign_keys()), (before, true), "{policy}");
         (parent.now, child.now) = (SWEEP_START - 1, SWEEP_START);
         parent.sweep();
         assert_eq!(parent.shard.usage(), before, "{policy}");
@@ -258,7 +258,7 @@ fn sweep_drops_foreign_keys_and_the_counts_add_up() {
         let (low, high) = (parent.shard.usage(), child.shard.usage());
         assert_eq!([(low.keys, low.resets), (high.keys, high.resets)], [(29, 1), (48, 2)], "{policy}");
         assert_eq!(low.log_bytes + high.log_bytes, before.log_bytes, "{policy}");
-        assert!(!parent.shard.has_foreign_keys() && !child.shard.has_foreign_keys(), "{policy}");
+        assert!(!parent.shard.inspect().has_foreign_keys() && !child.shard.inspect().has_foreign_keys(), "{policy}");
     }
 }
 
@@ -267,7 +267,7 @@ fn sweep_of_a_large_shard_has_a_bounded_pace_from_version_6_on() {
     const KEYS: u64 = 40_000;
     // An entry of one command earns three visits, besides those for its time.
     for (version, policy, visits) in [
-        (ShardVersion::SUBSCRIPTIONS, DAILY, KEYS),
+        (ShardVersion::V5, DAILY, KEYS),
         (ShardVersion::NEWEST, DAILY, 25_003),
         (ShardVersion::NEWEST, PERMITS, 5_003),
     ] {
@@ -280,7 +280,7 @@ fn sweep_of_a_large_shard_has_a_bounded_pace_from_version_6_on() {
             parent.now = now;
             let tick = parent.batch(CommandList::of([ShardCommand::Tick]));
             apply_in_place(&mut parent, &tick);
-            (parent.shard.keys(), parent.shard.has_foreign_keys())
+            (parent.shard.keys(), parent.shard.inspect().has_foreign_keys())
         };
         assert_eq!(KEYS - tick_at(SWEEP_START).0, visits, "{policy} at {version}");
         let is_swept = (1..=50).any(|tenths| tick_at(SWEEP_START + tenths * SECOND / 10) == (0, false));
@@ -332,10 +332,10 @@ fn replica_restored_during_the_sweep_equals_one_that_replayed_the_log() {
             was_partly_swept |= (own_keys + 1..KEYS).contains(&replayed.shard.keys());
         }
         assert_eq!(
-            (was_partly_swept, restored.shard.keys(), restored.shard.has_foreign_keys()),
+            (was_partly_swept, restored.shard.keys(), restored.shard.inspect().has_foreign_keys()),
             (true, own_keys, false)
         );
-        assert_eq!((restored.shard.arc(), restored.shard.parent()), (replayed.shard.arc(), replayed.shard.parent()));
+        assert_eq!((restored.shard.arc(), restored.shard.inspect().parent()), (replayed.shard.arc(), replayed.shard.inspect().parent()));
     }
 }
 
@@ -344,14 +344,14 @@ fn split_entry_survives_its_encoding_and_needs_version_4() {
     for (stamp, child, at) in [(0, 1, 1), (caps::LONGEST_US, u32::MAX, u64::MAX)] {
         let (entry, mut bytes) = (ShardEntry::Split { stamp: Stamp(stamp), child: ShardId(child), at }, Vec::new());
         entry.encode(&mut bytes);
-        assert_eq!((entry.version(), ShardEntry::is_split(&bytes)), (ShardVersion::SHARES, true));
+        assert_eq!((entry.version(), ShardEntry::is_split(&bytes)), (ShardVersion::V4, true));
         assert_eq!(ShardEntry::decode(&bytes), Ok(entry));
         assert!((0..bytes.len()).all(|length| ShardEntry::decode(&bytes[..length]).is_err()));
     }
     let mut bytes = Vec::new();
     ShardEntry::Forfeit { stamp: Stamp(0) }.encode(&mut bytes);
     assert!(!ShardEntry::is_split(&bytes));
-    let mut old = Fixture::at(ShardVersion::ESCROW, &[WINDOW]);
+    let mut old = Fixture::at(ShardVersion::V3, &[WINDOW]);
     assert!(old.shard.apply_log_entry(Term(1), Index(9), &split_entry(0, AT), true).is_err());
 }
 
@@ -363,12 +363,12 @@ fn full_shard_splits_and_each_side_gains_space() {
     // One policy may hold 72 of the keys, which are then 64 to 135.
     assert_eq!(flood(&mut parent, 64..164), 72);
     let mut child = split(&mut parent);
-    assert_eq!(child.shard.bounds_after_split(bounds(40)).keys, 81, "foreign keys still take space");
+    assert_eq!(child.shard.inspect().bounds_after_split(bounds(40)).keys, 81, "foreign keys still take space");
     assert_eq!((flood(&mut parent, 64..100), flood(&mut child, 100..136)), (36, 36));
     for (mut side, own, new_keys) in [(parent, LOW, 0..64), (child, HIGH, 200..264)] {
         side.now = SWEEP_START;
         side.sweep();
-        assert_eq!((side.shard.keys(), side.shard.bounds_after_split(bounds(40)).keys), (36, 40));
+        assert_eq!((side.shard.keys(), side.shard.inspect().bounds_after_split(bounds(40)).keys), (36, 40));
         assert_eq!((flood(&mut side, new_keys), side.numbers(own)), (36, (10, 8)));
     }
 }
@@ -402,7 +402,7 @@ fn shard_at_both_bounds_splits_without_loss_and_each_side_accepts_new_keys() {
                 assert_eq!(granted(side, *policy, new_keys.clone()).len(), 100);
             }
             for number in keys.iter().filter(|number| range.contains(**number)) {
-                let status = replayed.shard.key_status(Stamp(0), *policy, fingerprint(*policy, *number));
+                let status = replayed.shard.inspect().key_status(Stamp(0), *policy, fingerprint(*policy, *number));
                 assert_eq!(status.unwrap().remaining, 9);
                 own_keys += 1;
             }
@@ -434,7 +434,7 @@ fn full_side_evicts_foreign_keys_before_its_own() {
 fn overrun_without_capacity_does_not_block_the_other_side_of_a_settlement() {
     let mut parent = Fixture::new(LOG);
     let (ttl, limits) = (Micros(MINUTE), [LOW, HIGH].into_iter().flat_map(|number| check(number, 3).limits).collect());
-    let receipt = parent.run(ShardCommand::Reserve { check: Check { limits, ..Check::default() }, ttl }).receipt;
+    let receipt = parent.run(ShardCommand::reserve(Check { limits, ..Check::default() }, ttl)).receipt;
     parent.run(ShardCommand::Bounds(Bounds { log_bytes: 1, ..Bounds::default() }));
     let mut child = split(&mut parent);
     let settle = |parts: &[(u64, u64)]| ShardCommand::Settle {

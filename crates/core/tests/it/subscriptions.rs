@@ -25,7 +25,7 @@ fn change(fixture: &mut Fixture, change: PlanChange) {
 }
 
 pub(crate) fn reserve(fixture: &mut Fixture, cost: u64) -> (Receipt, Charge) {
-    let result = named(fixture, 0, ShardCommand::Reserve { check: check(0, cost), ttl: Micros(HOUR) });
+    let result = named(fixture, 0, ShardCommand::reserve(check(0, cost), Micros(HOUR)));
     assert!(decision(result.answer).allowed);
     (result.receipt, Charge { policy: POLICY, key: fingerprint(0, 0), cost: Cost::new(cost).unwrap(), mark: None })
 }
@@ -53,7 +53,7 @@ pub(crate) fn rows(fixture: &Fixture) -> Vec<String> {
         };
         format!("{}-{} {} {}{stage}", it.start.0 / HOUR, it.end.0 / HOUR, it.plan.as_deref().unwrap_or("-"), it.used)
     };
-    fixture.shard.recorded_usage(Stamp(fixture.now), POLICY, Cursor::default(), 9).items.into_iter().map(text).collect()
+    fixture.shard.billing().recorded_usage(Stamp(fixture.now), POLICY, Cursor::default(), 9).items.into_iter().map(text).collect()
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn key_with_a_scheduled_change_gets_no_early_grant_and_no_lease() {
     }
     change(&mut fixture, PlanChange::unschedule(key_text(1)));
     let [scheduled, other] =
-        [0, 1].map(|key| fixture.operate(ShardCommand::Lease { check: check(key, 5), ttl: Micros(SECOND) }));
+        [0, 1].map(|key| fixture.operate(ShardCommand::lease(check(key, 5), Micros(SECOND))));
     assert_eq!((scheduled, decision(other).allowed), (invalid(reasons::LEASE_OVERRIDDEN), true));
 
     fixture.apply(ShardEntry::OpenEscrow { stamp: Stamp(0) });
@@ -211,13 +211,13 @@ fn sweep_frees_the_time_of_a_removal_after_seven_days() {
 
 #[test]
 fn upgrade_in_the_middle_of_a_period_keeps_its_total() {
-    let mut fixture = Fixture::at(ShardVersion::SHARES, &[WINDOW]);
+    let mut fixture = Fixture::at(ShardVersion::V4, &[WINDOW]);
     install(&mut fixture, &BILLED.replace("final_after = '1h'", ""));
     join(&mut fixture, 0, "pro");
     charge(&mut fixture, 0, 7);
     fixture.now = 2 * DAY - MINUTE;
     let [first, second] = [100, 200].map(|cost| reserve(&mut fixture, cost));
-    fixture.apply(ShardEntry::Upgrade(ShardVersion::SUBSCRIPTIONS));
+    fixture.apply(ShardEntry::Upgrade(ShardVersion::V5));
     install(&mut fixture, BILLED);
     let third = reserve(&mut fixture, 400);
     assert_eq!(settle(&mut fixture, first, 10), Answer::Undone(1));
@@ -244,7 +244,7 @@ fn one_entry_stores_a_bounded_number_of_due_changes() {
     let mut stored = 0;
     while stored < KEYS as u64 {
         fixture.operate(ShardCommand::Tick);
-        let before = std::mem::replace(&mut stored, fixture.shard.plan_sizes().map(|(_, keys)| keys).sum());
+        let before = std::mem::replace(&mut stored, fixture.shard.billing().plan_sizes().map(|(_, keys)| keys).sum());
         assert!((1..=128).contains(&(stored - before)), "one entry went from {before} to {stored}");
         assert!((0..KEYS).all(|key| usage(&fixture, key)[1].limit == Some(1_000)));
         fixture.now += MINUTE;

@@ -10,12 +10,12 @@ const FIRST_USE: &str =
 const ESCROWED: &str = "algorithm = 'fixed_window', limit = 10, window = '1m', caller_limit = true, escrow = '2%'";
 
 fn with_limit(cost: u64, limit: u64) -> ShardCommand {
-    ShardCommand::CheckWithLimits { check: check(1, cost), limits: vec![Some(limit)], windows: Vec::new(), ttl: None }
+    ShardCommand::from_check(check(1, cost), quorate_core::CheckKind::Check, &[quorate_core::LimitOptions { limit: Some(limit), ..Default::default() }])
 }
 
 fn with_window(window: i64) -> ShardCommand {
-    let windows = vec![Some(Micros(window))];
-    ShardCommand::CheckWithLimits { check: check(1, 1), limits: vec![None], windows, ttl: None }
+    let options = LimitOptions { window: Some(Micros(window)), ..Default::default() };
+    ShardCommand::from_check(check(1, 1), CheckKind::Check, &[options])
 }
 
 #[test]

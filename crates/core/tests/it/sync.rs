@@ -47,7 +47,7 @@ pub(crate) fn revision(fixture: &mut Fixture) -> Revision {
 }
 
 fn subscription(fixture: &Fixture) -> Subscription {
-    fixture.shard.subscription(Stamp(fixture.now), &revision_command(0))
+    fixture.shard.billing().subscription(Stamp(fixture.now), &revision_command(0))
 }
 
 fn assignment(plan: &str) -> Assignment {
@@ -103,7 +103,7 @@ fn first_anchor_ends_only_the_windows_that_it_moves_and_that_the_plan_names() {
         charge(&mut fixture, 0, 7);
         fixture.operate(ShardCommand::Adjust { policy: limits[1].0, key: limits[1].1, units: 7, window: None });
         sync(&mut fixture, on(plan).with_anchor(anchor(hour)));
-        let remaining = limits.map(|(policy, key)| fixture.shard.key_status(Stamp(0), policy, key).unwrap().remaining);
+        let remaining = limits.map(|(policy, key)| fixture.shard.inspect().key_status(Stamp(0), policy, key).unwrap().remaining);
         assert_eq!(remaining, expected, "{plan} {hour}");
     }
 }
@@ -189,13 +189,13 @@ fn revision_of_a_key_without_a_plan_needs_memory_for_an_hour() {
 
 #[test]
 fn sync_replaces_a_cancellation_of_version_5_or_of_a_team() {
-    for (version, patterns) in [(ShardVersion::SUBSCRIPTIONS, vec![]), (ShardVersion::SYNC, vec!["p".to_owned()])] {
+    for (version, patterns) in [(ShardVersion::V5, vec![]), (ShardVersion::V6, vec!["p".to_owned()])] {
         let mut fixture = Fixture::at(version, &[WINDOW]);
         install(&mut fixture, &TEAMS.replace(", credits = true", ""));
         join(&mut fixture, 0, "pro");
         let cancellation = PlanChange::unassign(key_text(0)).with_at(Stamp(DAY)).with_as_of(Stamp(1));
         fixture.operate(plan_command(cancellation).with_patterns(&patterns).into());
-        fixture.apply(ShardEntry::Upgrade(ShardVersion::SYNC));
+        fixture.apply(ShardEntry::Upgrade(ShardVersion::V6));
         let state = on("pro").with_revision(revision(&mut fixture));
         assert_eq!(sync(&mut fixture, state), Answer::Undone(1));
         assert_eq!(join(&mut fixture, 0, "pro"), Answer::Undone(0));
@@ -222,7 +222,7 @@ fn events_warn_of_an_equal_as_of_and_of_unscheduling_too_late() {
             for (now, event, as_of, warning) in events {
                 fixture.now = now;
                 let command = plan_command(event.with_as_of(Stamp(as_of))).with_patterns(&patterns);
-                assert_eq!(fixture.shard.preview_with_warning(Stamp(now), &command).1, warning, "{command:?}");
+                assert_eq!(fixture.shard.billing().preview_with_warning(Stamp(now), &command).1, warning, "{command:?}");
                 fixture.operate(command.into());
                 disturb(fixture);
             }
@@ -275,7 +275,7 @@ fn preview_names_an_override_that_outlasts_a_change_of_plan() {
         (value.limit, value.until) = (Some(100), until.map(Stamp));
         let (key, value) = (fingerprint(0, 0), value.into());
         decision(fixture.operate(ShardCommand::SetOverride { policy: POLICY, key, value, top_up: false }));
-        let preview = fixture.shard.preview(Stamp(fixture.now), &sync_command(0, state.clone())).unwrap();
+        let preview = fixture.shard.billing().preview(Stamp(fixture.now), &sync_command(0, state.clone())).unwrap();
         assert_eq!(preview.overridden == [POLICY], hides_plan, "{state:?}");
         assert_eq!(preview.overridden_without_plan == [POLICY], outlasts_plan, "{state:?}");
     }

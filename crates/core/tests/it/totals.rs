@@ -101,7 +101,7 @@ impl Billing {
         let text = draw_policy(&mut random, scale);
         let policy = parse(&text);
         let mut subject = Subject::new(&[], 1);
-        subject.upgrade(ShardVersion::SUBSCRIPTIONS);
+        subject.upgrade(ShardVersion::V5);
         subject.install(std::slice::from_ref(&policy), Stamp(0));
         let (meter, subscriber) = (Meter::new(&policy), Subscriber::new(&key_text(0)));
         let (books, open) = Default::default();
@@ -174,7 +174,7 @@ impl Billing {
         let (cost, is_reservation) = (self.random.up_to(8), self.random.one_in(2));
         let check = check(0, cost);
         let command =
-            if is_reservation { ShardCommand::Reserve { check, ttl: TTL } } else { ShardCommand::Check(check) };
+            if is_reservation { ShardCommand::reserve(check, TTL) } else { ShardCommand::Check(check) };
         let (receipt, decision) = self.run_named(command);
         let charge = self.meter.check(receipt.index.0, cost, is_reservation.then_some((self.now + TTL.0).into()));
         assert_eq!(decision.allowed, charge.is_some());
@@ -263,14 +263,14 @@ impl Billing {
 
     fn compare(&mut self, is_correction: bool) {
         let (shard, t, key) = (self.subject.shard(), Stamp(self.now), fingerprint(0, 0));
-        let rows = shard.key_usage(t, POLICY, key, key_text(0).as_bytes()).unwrap();
+        let rows = shard.billing().key_usage(t, POLICY, key, key_text(0).as_bytes()).unwrap();
         self.books.audit(rows.clone(), self.now, is_correction);
         let with_usage = Vec::from_iter(rows.iter().filter(|row| row.used > 0).cloned());
-        assert_eq!(shard.recorded_usage(t, POLICY, Cursor::default(), 9).items, with_usage);
+        assert_eq!(shard.billing().recorded_usage(t, POLICY, Cursor::default(), 9).items, with_usage);
 
         assert_eq!(Vec::from_iter(rows.iter().map(total)), self.meter.totals());
-        assert_eq!(shard.key_status(t, POLICY, key).unwrap().used.map(u128::from), self.meter.key().used());
-        assert_eq!(shard.subscription(t, &plan_command(PlanChange::unassign(key_text(0)))), self.subscriber.0);
+        assert_eq!(shard.inspect().key_status(t, POLICY, key).unwrap().used.map(u128::from), self.meter.key().used());
+        assert_eq!(shard.billing().subscription(t, &plan_command(PlanChange::unassign(key_text(0)))), self.subscriber.0);
         assert_eq!(shard.verify(), Ok(()));
     }
 }

@@ -224,7 +224,7 @@ fn escrow_sections_are_read_strictly_under_either_label() {
 
 #[test]
 fn backup_keeps_idempotency_records_in_a_section_that_the_release_skips() {
-    for (version, number, flags_at) in [(ShardVersion::SHARES, 13, 32), (ShardVersion::REQUEST_IDS, 29, 22)] {
+    for (version, number, flags_at) in [(ShardVersion::V4, 13, 32), (ShardVersion::V5, 29, 22)] {
         let mut fixture = Fixture::at(version, &[fixture::WINDOW]);
         fixture.operate(crate::idempotency::keyed_check(1, 1));
         let mut labeled = snapshot(&fixture.shard);

@@ -54,7 +54,6 @@ const NODES: &[Role] = &[Node];
 /// batch, because a client that is refused one stops batching for all its callers.
 const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Checks/Frames"), ALL),
-    (Call("/quorate.v1.Checks/Check"), ALL),
     (Call("/quorate.v1.Checks/ReportFalsePositive"), CLIENTS),
     (Call("/quorate.v1.Topology/Watch"), ALL),
     (Call("/quorate.v1.Limits/Authenticate"), ALL_AND_BILLING),
@@ -76,9 +75,6 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Requests/RenewHandle"), CLIENTS),
     (Call("/quorate.v1.Requests/ReleaseHandle"), CLIENTS),
     (Call("/quorate.v1.LimitsBatches/Run"), ALL_AND_BILLING),
-    (Call("/quorate.v1.Keys/Adjust"), CLIENTS),
-    (Call("/quorate.v1.Keys/Renew"), CLIENTS),
-    (Call("/quorate.v1.Keys/Release"), CLIENTS),
     (Call("/quorate.v1.Keys/Reset"), CLIENTS),
     (Call("/quorate.v1.Keys/Unblock"), CLIENTS),
     (Call("/quorate.v1.Keys/Erase"), KEY_MANAGERS),

@@ -277,7 +277,7 @@ fn copy(found: &GroupLocation, head: Head, to: &mut dyn io::Write) -> io::Result
     }
     let mut shard = Shard::restore(&mut reader.group_data()).map_err(io::Error::other)?;
     // The data may precede the upgrade that allowed the split, too.
-    let upgrade = ShardEntry::Upgrade(ShardVersion::SHARES);
+    let upgrade = ShardEntry::Upgrade(ShardVersion::V4);
     shard.apply_log_entry(found.group.term, found.group.index, &upgrade, false).map_err(io::Error::other)?;
     for &(Split { child, at, .. }, is_child) in &found.later_splits {
         if let Some(child) = shard.split_off(child, at, found.group.index).filter(|_| is_child) {

@@ -17,8 +17,3 @@ mod salvage;
 pub use contents::Contents;
 pub use restore::{RestoreOptions, Restored, planned, restore};
 pub use salvage::{Salvage, Salvaged};
-
-// A name from earlier releases.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `RestoreOptions`")]
-pub use self::RestoreOptions as Plan;

@@ -233,7 +233,7 @@ fn cluster_id(contents: &Contents, initial: &ControlState, token: &str) -> [u8; 
     initial.nodes.values().for_each(|node| put(&node.to_wire().encode_to_vec()));
     initial.shards.iter().for_each(|shard| put(&shard.to_wire().encode_to_vec()));
     put(token.as_bytes());
-    // Release 0.2.0 restores such a shard to another state, so its nodes must not join these.
+    // Not every build restores such a shard to the same state. Nodes that do must still agree on the ID.
     if contents.groups().any(|group| contents.has_spent_handles(group.id)) {
         put(b"spent handles");
     }
@@ -391,7 +391,7 @@ mod tests {
             policies[0].escrow = Some(Portion::Units(units));
             let policies = PolicyDefs::new(sample.version(), policies);
             let entries = [
-                ShardEntry::Upgrade(ShardVersion::ESCROW),
+                ShardEntry::Upgrade(ShardVersion::V3),
                 ShardEntry::Policies { stamp: Stamp(1), change: replacement(&policies) },
                 ShardEntry::OpenEscrow { stamp: Stamp(2) },
             ];

@@ -258,9 +258,7 @@ pub fn clock_from_wire(body: &[u8]) -> Option<Wall> {
 pub(crate) const BOTH_CLOCKS_REQUEST: &[u8] = &[2];
 
 /// Encodes the response to [`BOTH_CLOCKS_REQUEST`]: the wall clock, a zero byte, and the monotonic clock.
-///
-/// A node of an earlier release takes the request for a probe. It may append a protobuf message to its wall clock, and
-/// no such message starts with a zero byte.
+/// The zero byte tells it from the response to a probe, which appends a protobuf message to the wall clock.
 pub(crate) fn both_clocks_to_wire(clock: &dyn Clock) -> Bytes {
     [&clock_to_wire(clock)[..], &[0], &clock.monotonic().0.to_le_bytes()].concat().into()
 }

@@ -9,7 +9,6 @@
 //! spent suspended, so that a machine that slept does not treat an expired leader lease as valid.
 
 mod cluster;
-mod compat;
 mod estimate;
 pub(crate) mod lag;
 mod manual;
@@ -23,7 +22,6 @@ use quorate_core::Micros;
 
 pub(crate) use cluster::{BOTH_CLOCKS_REQUEST, both_clocks_to_wire};
 pub use cluster::{ClockQuery, ClockStatus, ClusterClock, clock_from_wire, clock_to_wire, run_sampler};
-pub use compat::*;
 pub use estimate::{Estimate, Estimator, Sample};
 pub use manual::ManualClock;
 pub use stamper::Stamper;

@@ -11,7 +11,6 @@
 pub(crate) mod audit;
 pub(crate) mod backups;
 pub mod command;
-mod compat;
 mod erasures;
 pub(crate) mod majority;
 mod membership;
@@ -32,11 +31,10 @@ mod version;
 mod voters;
 
 pub use command::{COMMANDS_VERSION, ControlCommand, Genesis, PutPolicies};
-pub use compat::*;
 pub use policies::{Change, ChangeKind, PolicyRecord};
 pub(crate) use splits::Split;
 pub use state::{ControlAnswer, ControlRefusal, ControlState, MembershipState, NodeInfo, ShardInfo};
 pub use store::{CONTROL_DIR, ControlStore, MemoryControlStore, SledControlStore, StoreError};
 pub use tokens::Token;
-pub(crate) use version::MAX_AUTOMATIC_VERSION;
+pub use version::SERVING_VERSION;
 pub use version::{Feature, FeatureDisabled};

@@ -4,7 +4,6 @@
 //! Part names are an on-disk format and must not change. The `head` part records how many parts of each kind exist, so
 //! that a missing part is detected.
 
-#![allow(deprecated, reason = "the control state and its commands hold policies in their stored form")]
 
 use std::collections::BTreeMap;
 use std::sync;
@@ -59,12 +58,12 @@ impl ControlState {
             epoch: self.epoch.0,
             ring_secret: self.ring_secret.to_vec().into(),
             table_secret: self.table_secret.to_vec().into(),
-            policy_version: self.policies.version.0,
+            policy_version: self.policies.version().0,
             last_policy: self.last_policy.0,
             cluster_version: self.cluster_version,
             nodes: self.nodes.len() as u32,
             shards: self.shards.len() as u32,
-            policies: self.policies.policies.len() as u32,
+            policies: self.policies.as_slice().len() as u32,
             history: self.history.len() as u32,
             last_node: self.last_node.0,
             replicas: self.replicas,
@@ -86,7 +85,7 @@ impl ControlState {
         for shard in &self.shards {
             put(&mut parts, SHARD, shard.id.0.into(), &shard.to_wire());
         }
-        for policy in defs_to_wire(&self.edited_policies()).policies {
+        for policy in defs_to_wire(&self.policies).policies {
             put(&mut parts, POLICY, policy.id.into(), &policy);
         }
         for record in &self.history {
@@ -193,8 +192,7 @@ impl ControlState {
             epoch: Epoch(head.epoch),
             nodes: nodes.into_iter().map(NodeInfo::from_wire).map(|node| (node.id, node)).collect(),
             shards,
-            policies: sync::Arc::clone(defs.stored().set()),
-            defs,
+            policies: defs,
             last_policy: PolicyId(head.last_policy),
             history: history.into_iter().map(record_from_wire).collect(),
             revisions: Revisions::restore(chunks),

@@ -3,17 +3,16 @@
 //! The computation is pure, so every node gets the same result. Policy IDs are assigned here, in request order, and are
 //! never reused.
 
-#![allow(deprecated, reason = "the control state and its commands hold policies in their stored form")]
 
 use std::collections::{BTreeSet, HashMap};
+use std::fmt::Display;
 
-use quorate_core::{Policy, PolicyDef, PolicyDefs, PolicyId, PolicyOptions, PolicySpec, PolicyVersion, Stamp, caps};
+use quorate_core::{PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Stamp, caps};
 use quorate_proto::capabilities::Capabilities;
-use quorate_proto::convert::def_to_wire;
+use quorate_proto::convert::{def_from_wire, def_to_wire};
 use quorate_proto::v1::AuditEntry;
 
 use super::command::PutPolicies;
-pub use super::compat::for_policies::*;
 use super::refusal::ControlRefusal;
 use crate::caps::POLICY_RECORD_NAMES;
 
@@ -40,9 +39,7 @@ pub struct Change {
     /// A warning for the operator about the change's side effects.
     pub warning: Option<String>,
     /// The previous definition, if the policy was changed.
-    pub before: Option<Policy>,
-    /// The options of `before`.
-    pub options_before: PolicyOptions,
+    pub before: Option<PolicyDef>,
 }
 
 /// An entry in the history of policy changes.
@@ -78,15 +75,15 @@ pub(super) fn next_policies(
             set.version()
         )));
     }
-    validate(put)?;
+    let policies = validate(put)?;
     let mut next = SetBuilder::new(set, last_id);
     for name in &put.remove {
         next.remove(name)?;
     }
     let caller = Capabilities::named(put.capabilities.iter().map(String::as_str));
-    for spec in put.specs() {
-        next.ensure_replaceable(&spec.name, &caller)?;
-        next.place(spec.into())?;
+    for policy in policies {
+        next.ensure_replaceable(&policy.name, &caller)?;
+        next.place(policy)?;
     }
     if put.prune {
         let named: BTreeSet<&str> = put.policies.iter().map(|policy| policy.name.as_str()).collect();
@@ -95,12 +92,14 @@ pub(super) fn next_policies(
     next.finish(set.version())
 }
 
-fn validate(put: &PutPolicies) -> Result<(), ControlRefusal> {
-    let mut names = BTreeSet::new();
-    for (policy, spec) in put.policies.iter().zip(put.specs()) {
-        if let Err(problem) = spec.validate() {
-            return Err(ControlRefusal::Invalid(format!("policy {}: {problem}", shown(&policy.name))));
-        }
+/// Returns the policies of `put`, if it is valid.
+fn validate(put: &PutPolicies) -> Result<Vec<PolicyDef>, ControlRefusal> {
+    let (mut names, mut policies) = (BTreeSet::new(), Vec::new());
+    for policy in &put.policies {
+        let invalid = |problem: &dyn Display| ControlRefusal::Invalid(format!("policy {}: {problem}", shown(&policy.name)));
+        let def = def_from_wire(policy).map_err(|problem| invalid(&problem))?;
+        def.validate().map_err(|problems| invalid(&problems))?;
+        policies.push(def);
         if !names.insert(policy.name.as_str()) {
             return Err(ControlRefusal::Invalid(format!("policy {} is given twice", shown(&policy.name))));
         }
@@ -113,7 +112,7 @@ fn validate(put: &PutPolicies) -> Result<(), ControlRefusal> {
             )));
         }
     }
-    Ok(())
+    Ok(policies)
 }
 
 /// Truncates and escapes an untrusted name for use in a message.
@@ -157,7 +156,7 @@ impl SetBuilder {
             None => Ok(()),
             Some(feature) => Err(ControlRefusal::Conflict(format!(
                 "policy {name:?} uses {}, which this client or tool does not know and would remove; nothing was applied: \
-                 upgrade the client or tool (in Rust, call `Admin::policies`), or leave this policy out",
+                 upgrade the client or tool, or leave this policy out",
                 feature.name
             ))),
         }
@@ -183,9 +182,7 @@ impl SetBuilder {
             None => self.note(&new.name, ChangeKind::Added),
             Some(old) if old == new => self.note(&new.name, ChangeKind::Unchanged),
             Some(old) => {
-                let PolicySpec { policy, options: options_before, .. } = (&old).into();
-                let (name, kind) = (new.name, ChangeKind::Changed);
-                self.changes.push(Change { name, kind, warning, before: Some(policy), options_before });
+                self.changes.push(Change { name: new.name, kind: ChangeKind::Changed, warning, before: Some(old) });
             }
         }
         Ok(())
@@ -223,13 +220,8 @@ impl SetBuilder {
 }
 
 impl Change {
-    /// Returns the previous definition, if the policy was changed.
-    pub fn previous(&self) -> Option<PolicyDef> {
-        Some(PolicySpec::new(self.before.clone()?, self.options_before.clone()).into())
-    }
-
     fn new(name: String, kind: ChangeKind) -> Change {
-        Change { name, kind, warning: None, before: None, options_before: PolicyOptions::default() }
+        Change { name, kind, warning: None, before: None }
     }
 }
 
@@ -348,22 +340,6 @@ mod tests {
         let log = PolicyDef::new("a", SlidingLog { limit: 1, window: Micros(1_000_000) });
         let permits = PolicyDef::new("a", Concurrency { limit: 1, ttl: Micros(1_000_000) });
         assert!(permits.change_warning(&log).unwrap().contains("all of its keys are reset"));
-    }
-
-    #[test]
-    #[allow(deprecated, reason = "this test is about the released API")]
-    fn released_functions_give_the_same_set_and_lose_no_options() {
-        let (none, mut policy) = (PolicyDefs::default(), window("a", 1));
-        let plain = put(vec![policy.clone()]);
-        let (set, last, changes) = next_policies(&none, PolicyId(0), &plain).unwrap();
-        let (released, released_last, released_changes) = next_set(none.stored(), PolicyId(0), &plain).unwrap();
-        assert_eq!((released.into(), released_last, released_changes), (set, last, changes));
-
-        policy.track_keys = false;
-        let with_option = put(vec![policy.clone()]);
-        assert!(matches!(next_set(none.stored(), PolicyId(0), &with_option), Err(ControlRefusal::Invalid(_))));
-        let (catalog, ..) = next_catalog(none.stored(), PolicyId(0), &with_option).unwrap();
-        assert_eq!(PolicyDefs::from(catalog).as_slice(), [policy.with_id(PolicyId(1))]);
     }
 
     #[test]

@@ -3,8 +3,7 @@
 //! Invariant: every node supports the cluster version, and no node writes anything that needs a higher one. A node can
 //! therefore be rolled back to any build that supports the cluster version.
 
-use quorate_core::{NodeId, PolicyDef};
-use quorate_proto::convert::def_to_wire;
+use quorate_core::{NodeId, ShardVersion};
 use quorate_proto::{capabilities, v1};
 
 use super::state::ControlState;
@@ -14,11 +13,12 @@ use crate::caps;
 /// The newest cluster version that this build supports.
 pub const COMMANDS_VERSION: u32 = 8;
 
-/// The highest version that a cluster reaches by itself, which is that of release 0.1.0. Each later version ends the
-/// rollback to a release, so only an operator raises it.
-pub(crate) const MAX_AUTOMATIC_VERSION: u32 = 2;
+/// The oldest cluster version at which a node serves. Nodes raise an older cluster to it by themselves. Each later
+/// version ends the rollback to a release, so only an operator raises it.
+pub const SERVING_VERSION: u32 = ShardVersion::SERVING.get();
 
-/// A feature that a cluster may use only from a certain cluster version on.
+/// A feature that a cluster may use only from a certain cluster version on. A control command records the version of
+/// its feature, and an old one is replayed by the rules of its version.
 ///
 /// The features of policies are the rows of [`capabilities::FEATURES`], which clients need too. Those of shards
 /// follow their [`ShardVersion`](quorate_core::ShardVersion).
@@ -41,49 +41,27 @@ impl Feature {
     pub const AUDIT: Feature = Feature { version: 3, name: "the audit log" };
     /// Separate limits in the audit log for the entries about policies and about tokens.
     pub(super) const AUDIT_KINDS: Feature = Feature { version: 4, name: "separate limits in the audit log" };
-    /// Splitting shards, and dividing a node's memory among the shards that it holds.
+    /// Splitting shards.
     pub(crate) const SPLITS: Feature = Feature { version: 4, name: "splitting shards" };
     /// Tokens of viewers and operators that have policy patterns.
     pub(crate) const TEAMS: Feature =
         Feature { version: 4, name: "limiting a viewer's or operator's token to policies" };
     /// Tokens of clients that may reset keys.
     pub(crate) const CLIENT_RESETS: Feature = Feature { version: 4, name: "allowing a client's token to reset keys" };
-    /// Counting a client only under the policies that match its patterns.
-    pub(crate) const CLIENT_GROUPS: Feature = Feature { version: 4, name: "counting clients by their patterns" };
-    /// Assigning keys to plans, reading usage, and tokens with the role billing.
-    pub(crate) const PLANS: Feature = Feature { version: 4, name: "using plans" };
-    /// Overrides with an anchor.
-    pub(crate) const ANCHORS: Feature = Feature { version: 4, name: "an anchor" };
+    /// Tokens with the role billing.
+    pub(crate) const PLANS: Feature = Feature { version: 4, name: "the role billing" };
     /// Revoked certificates.
     pub(crate) const REVOCATIONS: Feature = Feature { version: 4, name: "revoking certificates" };
     /// Rebuilding the replicas of a lost node.
     pub(crate) const REPAIR: Feature = Feature { version: 5, name: "automatic repair" };
-    /// Request IDs.
-    pub(crate) const REQUEST_IDS: Feature = Feature { version: 5, name: "a request ID" };
-    /// Floors, fixed parts of reservations, and blocks on request.
-    pub(crate) const FLOORS: Feature = Feature { version: 5, name: "leave, fixed or a block" };
-    /// The options and dry runs of the changes of plans.
-    pub(crate) const SUBSCRIPTIONS: Feature = Feature { version: 5, name: "at, end_period, as_of or a dry run" };
     /// Tokens with the role backup.
     pub(crate) const BACKUP_TOKENS: Feature = Feature { version: 5, name: "the role backup" };
     /// Checking a command's credentials when it is applied.
     pub(crate) const COMMAND_CREDENTIALS: Feature = Feature { version: 5, name: "credentials in a command" };
     /// Equal shares of the audit log for all principals.
     pub(super) const AUDIT_SHARES: Feature = Feature { version: 5, name: "shares of the audit log" };
-    /// Refunding a check by its request ID.
-    pub(crate) const REFUNDS_BY_ID: Feature = Feature { version: 6, name: "a refund by request ID" };
-    /// Adding, voiding and reading credits.
-    pub(crate) const CREDITS: Feature = Feature { version: 6, name: "using credits" };
-    /// Partial voids, and listings of lots.
-    pub(crate) const LOTS: Feature = Feature { version: 7, name: "a partial void or a listing of lots" };
-    /// Lifting a block without a reset.
-    pub(crate) const UNBLOCK: Feature = Feature { version: 6, name: "unblocking a key" };
-    /// Syncing a subscription, and reading its revision.
-    pub(crate) const SYNC: Feature = Feature { version: 6, name: "syncing a plan" };
     /// Erasing a key.
     pub(crate) const ERASURE: Feature = Feature { version: 6, name: "erasing a key" };
-    /// The holders of a request ID's grant, and their give-ups.
-    pub(crate) const HOLDERS: Feature = Feature { version: 7, name: "giving up an attempt" };
     /// The authors, messages and earlier definitions in the history of policy changes.
     pub const REVISIONS: Feature = Feature { version: 3, name: "keeping messages and earlier versions of policies" };
 
@@ -101,15 +79,14 @@ impl Feature {
     }
 
     /// Returns the newest feature that any of `policies` uses.
-    pub(super) fn of_policies(policies: impl IntoIterator<Item = PolicyDef>) -> Feature {
+    pub(super) fn of_policies(policies: &[v1::Policy]) -> Feature {
         newest_used(capabilities::FEATURES, policies)
     }
 }
 
-fn newest_used(table: &[capabilities::Feature], policies: impl IntoIterator<Item = PolicyDef>) -> Feature {
-    let used_by = |policy: v1::Policy| table.iter().filter(move |row| row.is_used_by(&policy));
-    let newest =
-        policies.into_iter().flat_map(|policy| used_by(def_to_wire(&policy))).max_by_key(|row| row.cluster_version);
+fn newest_used(table: &[capabilities::Feature], policies: &[v1::Policy]) -> Feature {
+    let used = policies.iter().flat_map(|policy| table.iter().filter(|row| row.is_used_by(policy)));
+    let newest = used.max_by_key(|row| row.cluster_version);
     newest.map_or(Feature::BASIC, |row| Feature { version: row.cluster_version, name: row.name })
 }
 
@@ -149,6 +126,8 @@ impl Obstacle {
             (Some(status), _) if status.commands_version < version => {
                 Some(Obstacle::Outdated(status.commands_version.max(1)))
             }
+            // Nothing is served before this raise, so a dead node must not block it.
+            _ if version <= SERVING_VERSION => None,
             // The node may be stopping in order to be rolled back.
             (Some(status), _) => status.stops.then_some(Obstacle::Stopping),
             (None, MembershipState::Member) => Some(Obstacle::Unreachable(node.id)),
@@ -168,19 +147,13 @@ pub(crate) struct NodesNotReady {
 }
 
 impl ControlState {
-    /// Checks that the cluster version allows everything that `policies` use.
-    ///
-    /// # Errors
-    /// Fails with a message that names the command that raises the version.
-    pub(crate) fn ensure_defs_allowed(
-        &self,
-        policies: impl IntoIterator<Item = PolicyDef>,
-    ) -> Result<(), FeatureDisabled> {
-        Feature::of_policies(policies).ensure_allowed(self.cluster_version)
+    /// Returns whether the cluster version is high enough for nodes to serve.
+    pub(crate) fn is_served(&self) -> bool {
+        self.cluster_version >= SERVING_VERSION
     }
 
     /// Checks that every node has reported in `statuses` that it supports `version`. Joining and leaving nodes count
-    /// too: both may still have to apply log entries.
+    /// too: both may still have to apply log entries. For [`SERVING_VERSION`], only the reachable nodes count.
     pub(crate) fn ensure_nodes_support(&self, version: u32, statuses: &[v1::NodeStatus]) -> Result<(), NodesNotReady> {
         if quorate_core::planted!(VersionRaisedEarly)
             && statuses.iter().any(|status| status.commands_version >= version)
@@ -205,8 +178,6 @@ impl ControlState {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{AlgorithmDef, Micros, PolicyDef};
-
     use super::super::command::ControlCommand;
     use super::super::state::tests::sample_state;
     use super::*;
@@ -225,21 +196,20 @@ mod tests {
 
     #[test]
     fn policies_need_the_newest_feature_that_any_of_them_uses() {
-        let policy =
-            |name: &str| PolicyDef::new(name, AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) });
+        let policy = |name: &str| v1::Policy { name: name.to_owned(), ..Default::default() };
         let (b, c) = (Feature { version: 4, name: "b" }, Feature { version: 3, name: "c" });
         let table = [
             capabilities::Feature::new("b", "b", 4, |policy| policy.name == "b", |_| {}),
             capabilities::Feature::new("c", "c", 3, |policy| policy.name == "c", |_| {}),
         ];
-        assert_eq!(newest_used(&table, [policy("a")]), Feature::BASIC);
-        assert_eq!(newest_used(&table, [policy("a"), policy("c")]), c);
-        assert_eq!(newest_used(&table, [policy("b"), policy("c")]), b);
+        assert_eq!(newest_used(&table, &[policy("a")]), Feature::BASIC);
+        assert_eq!(newest_used(&table, &[policy("a"), policy("c")]), c);
+        assert_eq!(newest_used(&table, &[policy("b"), policy("c")]), b);
     }
 
     #[test]
     fn raise_names_each_node_that_is_not_ready_and_its_remedy() {
-        let mut state = ControlState { cluster_version: 2, ..sample_state() };
+        let mut state = ControlState { cluster_version: 8, ..sample_state() };
         for id in 4..=7 {
             state.apply(ControlCommand::AddNode { address: format!("node-{id}:7600"), zone: String::new() });
         }
@@ -249,21 +219,24 @@ mod tests {
         for node in [5, 6].map(NodeId) {
             state.apply(ControlCommand::RemoveNode { node, heir: None, undo: false });
         }
-        let ready = |id| v1::NodeStatus { id, reachable: true, commands_version: 3, ..Default::default() };
+        let ready = |id| v1::NodeStatus { id, reachable: true, commands_version: 9, ..Default::default() };
         let mut statuses: Vec<v1::NodeStatus> = (1..=7).map(ready).collect();
-        assert!(state.ensure_nodes_support(3, &statuses).is_ok());
-        (statuses[0].commands_version, statuses[1].stops, statuses[5].commands_version) = (2, true, 2);
+        assert!(state.ensure_nodes_support(9, &statuses).is_ok());
+        (statuses[0].commands_version, statuses[1].stops, statuses[5].commands_version) = (8, true, 8);
         statuses[2..5].iter_mut().for_each(|status| status.reachable = false);
         assert_eq!(
-            state.ensure_nodes_support(3, &statuses).unwrap_err().to_string(),
-            "cannot raise the cluster version from 2 to 3: \
-             n1 (node-1:7600) supports only version 2: install the new quorated there and restart it; \
+            state.ensure_nodes_support(9, &statuses).unwrap_err().to_string(),
+            "cannot raise the cluster version from 8 to 9: \
+             n1 (node-1:7600) supports only version 8: install the new quorated there and restart it; \
              n2 (node-2:7600) is stopping: wait until it runs again; \
              n3 (node-3:7600) is unreachable: start it, or remove it with `quorate node remove n3`; \
              n4 (node-4:7600) has not finished joining: wait for it, or remove it with `quorate node remove n4`; \
              n5 (node-5:7600) is leaving and unreachable: start it, or wait until its removal has finished; \
-             n6 (node-6:7600) supports only version 2: install the new quorated there and restart it; \
+             n6 (node-6:7600) supports only version 8: install the new quorated there and restart it; \
              nothing was changed"
         );
+        assert!(state.ensure_nodes_support(SERVING_VERSION, &statuses).is_ok());
+        statuses[0].commands_version = 7;
+        assert!(state.ensure_nodes_support(SERVING_VERSION, &statuses).is_err());
     }
 }

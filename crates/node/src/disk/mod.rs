@@ -13,7 +13,6 @@
 //!  a write                  changes no byte outside its range   (a torn write may leave anything inside it)
 //! ```
 
-mod compat;
 mod entry;
 mod error;
 pub mod memory;

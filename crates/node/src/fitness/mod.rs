@@ -37,7 +37,7 @@ pub(crate) use self::measurements::{met_by, shortest_us};
 use self::probation::Probation;
 pub(crate) use self::ranking::{Condition, Rank, Ranking, Verdict};
 use self::symptom::Symptom;
-pub(crate) use self::symptom::{DELAYS_COMMITS, DISTANT, LINK_DOWN, broken_links_in};
+pub(crate) use self::symptom::{DELAYS_COMMITS, DISTANT, LINK_DOWN};
 use self::window::Window;
 use crate::caps;
 
@@ -151,7 +151,7 @@ impl Fitness {
         }
     }
 
-    /// Records the response to a probe. Nodes of releases up to 0.4.0 send no observations.
+    /// Records the response to a probe.
     pub(crate) fn record_response(&mut self, node: NodeId, took: Duration, sent: Option<Observations>, now: Instant) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         let process = sent.as_ref().map_or(0, |sent| sent.process);
@@ -378,13 +378,9 @@ impl Fitness {
         symptom::broken_links(&self.reported_links)
     }
 
-    /// Returns whether the node should transfer leaderships without waiting for the rebalancer on `control_leader`.
-    pub(crate) fn gives_way(&self, control_leader: Option<NodeId>) -> bool {
-        // The rebalancers of releases up to 0.4.0 heed only warnings, and would return the leaderships at once.
-        let leader = control_leader.and_then(|leader| self.peers.get(&leader));
-        let ignores_advice = leader.is_some_and(|leader| leader.heard_at.is_some() && leader.process == 0);
-        let is_heeded = !ignores_advice || self.symptom.is_some_and(Symptom::is_fault);
-        (self.is_unfit && is_heeded) || !self.reported_links.is_empty()
+    /// Returns whether the node should transfer leaderships without waiting for the rebalancer.
+    pub(crate) fn gives_way(&self) -> bool {
+        self.is_unfit || !self.reported_links.is_empty()
     }
 
     /// Returns whether calls through this node are slow, whichever node leads.

@@ -139,14 +139,12 @@ impl Ranking {
         Ranking { measurements, candidates }
     }
 
-    /// Replaces what a node has told its peers about its condition with its `status`, which is newer, and which nodes
-    /// of all releases send.
+    /// Replaces what a node has told its peers about its condition with its `status`, which is newer.
     pub(crate) fn update(&mut self, status: &v1::NodeStatus, is_leaving: bool, is_in_leader_zone: bool) {
         let fitness = status.fitness.unwrap_or_default();
-        let has_warnings_without_codes = status.warnings.len() > status.warning_details.len();
         let mut condition = Condition::of(&status.warning_details, &status.advice_details);
-        let only_leaves = is_leaving && condition == Condition::Fit && !fitness.unfit && !has_warnings_without_codes;
-        if is_leaving || has_warnings_without_codes {
+        let only_leaves = is_leaving && condition == Condition::Fit && !fitness.unfit;
+        if is_leaving {
             condition = Condition::Unable;
         } else if !status.reachable {
             condition = Condition::Unknown;

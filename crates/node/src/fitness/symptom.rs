@@ -80,22 +80,3 @@ pub(super) fn broken_links(links: &[(NodeId, NodeId)]) -> Option<NodeProblem> {
     }
     Some(NodeProblem::new(LINK_DOWN, summary, "check the firewall, routes, DNS and certificates between the two"))
 }
-
-/// Returns the other ends of the links in a `summary` of [`broken_links`]. Release 0.5.0 reports them in no other way.
-pub(crate) fn broken_links_in(summary: &str) -> Vec<u64> {
-    let first = summary.strip_prefix("its link to ").and_then(|rest| rest.split(' ').next());
-    let more = summary.split_once("the same holds for ").into_iter().flat_map(|(_, peers)| peers.split(" and "));
-    first.into_iter().chain(more).filter_map(|peer| peer.strip_prefix('n')?.parse().ok()).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn warning_of_release_0_5_0_names_its_broken_links() {
-        let summary = "its link to n2 is broken or slow, while n3 reaches both, so leaderships move to other nodes where \
-                       possible; the same holds for n4 and n15";
-        assert_eq!(broken_links_in(summary), [2, 4, 15]);
-    }
-}

@@ -1,7 +1,7 @@
 //! Read-only access to the log of a stopped node.
 
 use bytes::Bytes;
-use quorate_core::GroupId;
+use quorate_core::{GroupId, ShardEntry};
 
 use super::entry::{Entry, EntryKind};
 use super::error::LogError;
@@ -88,8 +88,7 @@ pub enum Payload {
     /// A new set of voters and learners.
     Membership(Membership),
     /// A shard's batch of commands, or its upgrade.
-    #[allow(deprecated, reason = "released with `LogEntry`")]
-    Shard(quorate_core::LogEntry),
+    Shard(ShardEntry),
     /// A control group command, still encoded.
     Control(Bytes),
 }
@@ -98,7 +97,6 @@ pub enum Payload {
 ///
 /// # Errors
 /// Returns a description of the problem if the payload cannot be decoded, typically because a newer version wrote it.
-#[allow(deprecated, reason = "the released `Payload` holds a `LogEntry`")]
 pub fn decode_payload(group: GroupId, entry: Entry) -> Result<Payload, String> {
     let Entry { id, kind, payload } = entry;
     match kind {
@@ -110,36 +108,8 @@ pub fn decode_payload(group: GroupId, entry: Entry) -> Result<Payload, String> {
             )
         }),
         EntryKind::Proposal if group == GroupId::CONTROL => Ok(Payload::Control(payload)),
-        EntryKind::Proposal => quorate_core::LogEntry::decode(&payload)
+        EntryKind::Proposal => ShardEntry::decode(&payload)
             .map(Payload::Shard)
             .map_err(|error| format!("entry {id} of {group}: {error}")),
     }
-}
-
-/// A [`Payload`] without shard versions, as release 0.1.0 defines it.
-#[derive(Clone, Debug)]
-pub enum Dumped {
-    /// An entry without commands: a blank entry, or a shard's upgrade.
-    Blank,
-    /// A new set of voters and learners.
-    Membership(Membership),
-    /// A batch of commands for a shard.
-    #[allow(deprecated, reason = "released with `Batch`")]
-    Batch(quorate_core::Batch),
-    /// A control group command, still encoded.
-    Control(Bytes),
-}
-
-/// Like [`decode_payload`], without shard versions.
-///
-/// # Errors
-/// Same as [`decode_payload`].
-#[allow(deprecated, reason = "the released `Payload` holds a `LogEntry`")]
-pub fn decode(group: GroupId, entry: Entry) -> Result<Dumped, String> {
-    Ok(match decode_payload(group, entry)? {
-        Payload::Membership(membership) => Dumped::Membership(membership),
-        Payload::Shard(quorate_core::LogEntry::Batch(_, batch)) => Dumped::Batch(batch),
-        Payload::Control(command) => Dumped::Control(command),
-        Payload::Blank | Payload::Shard(_) => Dumped::Blank,
-    })
 }

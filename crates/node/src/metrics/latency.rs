@@ -2,7 +2,6 @@
 //!
 //! All decisions of a frame have the same latency, so a frame costs one reading of the clock and one short lock.
 
-#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -10,7 +9,7 @@ use std::time::Duration;
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
-use quorate_core::{Answer, CommandList, CommandResult, Micros, PolicyId, PolicySet, SessionId, ShardCommand};
+use quorate_core::{Answer, CommandList, CommandResult, Micros, PolicyId, PolicyDefs, SessionId, ShardCommand};
 
 use super::deadlines::{DeadlineWindow, Misses, Outcome};
 use super::per_policy::PerPolicy;
@@ -60,7 +59,7 @@ pub(crate) struct DecisionLatency {
 pub(crate) struct DecisionTimer {
     latency: Arc<DecisionLatency>,
     arrived: Monotonic,
-    in_force: Arc<PolicySet>,
+    in_force: PolicyDefs,
     /// The frame's number of commands and their deadline, which a probe lacks. `None` if no caller depends on the frame.
     callers: Option<(u64, Option<Duration>)>,
 }
@@ -71,7 +70,7 @@ impl DecisionLatency {
     }
 
     /// Starts to time a frame for a shard whose policies are `in_force`.
-    pub(crate) fn start(self: &Arc<Self>, arrived: Monotonic, in_force: Arc<PolicySet>) -> DecisionTimer {
+    pub(crate) fn start(self: &Arc<Self>, arrived: Monotonic, in_force: PolicyDefs) -> DecisionTimer {
         DecisionTimer { latency: Arc::clone(self), arrived, in_force, callers: None }
     }
 

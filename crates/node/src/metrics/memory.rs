@@ -3,13 +3,12 @@
 //! They have no `shard` label, because policies times shards would be millions of series. Only the principals that are
 //! closest to their share have their own series.
 
-#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
 
 use std::cmp::Reverse;
 
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::{Registry, Unit};
-use quorate_core::PolicySet;
+use quorate_core::PolicyDefs;
 use quorate_core::text::escape;
 use quorate_proto::v1::MemoryPressure;
 use quorate_proto::v1::memory_pressure::{Budget, Owner, State};
@@ -25,9 +24,9 @@ const OTHER_PRINCIPALS: &str = "other";
 /// The label of records that were stored without their principal.
 const UNKNOWN_PRINCIPAL: &str = "unknown";
 
-pub(super) fn register(registry: &mut Registry, in_force: &PolicySet, totals: &Totals, pressure: &[MemoryPressure]) {
+pub(super) fn register(registry: &mut Registry, in_force: &PolicyDefs, totals: &Totals, pressure: &[MemoryPressure]) {
     let by_policy = |budget| {
-        let series = in_force.policies.iter().map(|policy| {
+        let series = in_force.iter().map(|policy| {
             (vec![("policy", policy.name.clone())], gauge(totals.policy(budget, policy.id).unwrap_or_default().held))
         });
         Series(series.collect())
@@ -44,7 +43,7 @@ pub(super) fn register(registry: &mut Registry, in_force: &PolicySet, totals: &T
     let ratio = |total: Total| ConstGauge::new(total.percent as f64 / 100.0);
     let (mut bytes, mut ratios) = (Vec::new(), Vec::new());
     for budget in [Budget::Keys, Budget::Bytes] {
-        ratios.extend(in_force.policies.iter().filter_map(|policy| {
+        ratios.extend(in_force.iter().filter_map(|policy| {
             Some((owner_labels(budget, &policy.name, ""), ratio(totals.policy(budget, policy.id)?)))
         }));
     }
@@ -120,7 +119,7 @@ mod tests {
 
     fn samples(totals: &Totals, pressure: &[MemoryPressure]) -> Vec<String> {
         let (mut registry, mut text) = (Registry::default(), String::new());
-        register(&mut registry, policies(2).stored(), totals, pressure);
+        register(&mut registry, &policies(2), totals, pressure);
         encode(&mut text, &registry).unwrap();
         text.lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
     }

@@ -11,7 +11,6 @@
 //! constants and a fixed number of principals. A removed policy or shard has no series.
 
 mod activity;
-mod compat;
 mod counters;
 mod deadlines;
 mod escrow;
@@ -28,7 +27,6 @@ mod tests;
 mod unserved;
 
 pub(crate) use activity::activity;
-pub use compat::*;
 pub use counters::{DurationHistogram, Refusals, ShardMetrics};
 pub(crate) use deadlines::Misses;
 pub(crate) use escrow::Wait;

@@ -1,7 +1,6 @@
 //! Renders a [`Reading`] as OpenMetrics text. Every metric's name and help text is defined here, or in `memory`,
 //! `process` or `security`.
 
-#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::{Registry, Unit};
-use quorate_core::PolicySet;
+use quorate_core::PolicyDefs;
 use quorate_http::unserved::Unserved;
 use quorate_proto::v1::{self, ErrorCode};
 
@@ -44,7 +43,7 @@ pub struct MemberReading {
     /// The node's own status.
     pub status: v1::NodeStatus,
     /// The latest policy set that the node has received.
-    pub policies: Arc<PolicySet>,
+    pub policies: PolicyDefs,
     /// The size and free space of the data disk, or `None` before the first measurement.
     pub space: Option<Space>,
     /// The counters of the node's shards.
@@ -139,7 +138,7 @@ fn register_member_metrics(registry: &mut Registry, member: &MemberReading) {
         Series::by("outcome", SLICE_OUTCOMES.into_iter().zip(tally.lease_slices()), ConstCounter::new),
     );
     // Every policy has a series, so that its first report shows as an increase.
-    let reports = policies.policies.iter().map(|policy| {
+    let reports = policies.iter().map(|policy| {
         let count = status.false_positives.get(&policy.name).copied().unwrap_or(0);
         (vec![("policy", policy.name.clone())], ConstCounter::new(count))
     });
@@ -197,17 +196,12 @@ fn register_member_metrics(registry: &mut Registry, member: &MemberReading) {
     registry.register(
         "policy_version",
         "Version of the latest policy set that the node has received",
-        gauge(policies.version.0),
+        gauge(policies.version().0),
     );
     registry.register(
         "cluster_version",
         "Cluster version that the node has applied; `quorate cluster upgrade` raises it",
         gauge(status.cluster_version.into()),
-    );
-    registry.register(
-        "old_clients",
-        "Number of clients that follow the topology through this node and announce no capabilities, like release 0.1.0",
-        gauge(status.old_clients.unwrap_or_default()),
     );
     registry.register("members", "Number of nodes in the cluster, running or not", gauge(status.members.into()));
     registry.register_with_unit(
@@ -320,10 +314,10 @@ fn register_shard_metrics(registry: &mut Registry, status: &v1::NodeStatus) {
 }
 
 /// Returns the verdict counts of the policies in `in_force`, as one series per policy and outcome.
-fn by_policy(metrics: &ShardMetrics, in_force: &PolicySet) -> Series<ConstCounter<u64>> {
+fn by_policy(metrics: &ShardMetrics, in_force: &PolicyDefs) -> Series<ConstCounter<u64>> {
     let verdicts = metrics.verdicts();
     let mut series = Vec::new();
-    for policy in &in_force.policies {
+    for policy in in_force {
         let Ok(at) = verdicts.binary_search_by_key(&policy.id, |(id, _)| *id) else { continue };
         for (outcome, count) in OUTCOMES.into_iter().zip(verdicts[at].1) {
             let labels = vec![("policy", policy.name.clone()), ("outcome", outcome.to_owned())];

@@ -56,11 +56,6 @@ fn set(names: &[(&str, Mode)]) -> PolicyDefs {
     PolicyDefs::new(PolicyVersion(7), (1..).zip(names).map(policy))
 }
 
-#[allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
-fn stored(policies: &PolicyDefs) -> Arc<quorate_core::PolicySet> {
-    Arc::clone(policies.stored().set())
-}
-
 fn check(policies: &[u32], peek: bool) -> ShardCommand {
     let key = Fingerprint { ring: 1, table: 1 };
     let limits = policies.iter().map(|policy| Limit { policy: PolicyId(*policy), key, cost: Cost::ONE }).collect();
@@ -91,7 +86,6 @@ fn render(tally: ShardMetrics, policies: PolicyDefs) -> String {
         splits: 9,
         members: 5,
         splitting: true,
-        old_clients: Some(4),
         replicas: vec![control, shard],
         warnings: vec!["its disk is slow".to_owned()],
         ..v1::NodeStatus::default()
@@ -128,7 +122,7 @@ fn steps_are_counted_unless_they_were_answered_early() {
     let group = |policy| CommandList::of([check(&[policy], false)]);
     let steps = vec![ShardStep::new(Stamp(2), group(1), true), ShardStep::new(Stamp(2), group(2), false)];
     let mut apply = |index, entry| leader.shard.apply_log_entry(Term(1), Index(index), &entry, true).unwrap();
-    apply(2, ShardEntry::Upgrade(ShardVersion::ESCROW));
+    apply(2, ShardEntry::Upgrade(ShardVersion::V3));
     apply(3, ShardEntry::OpenEscrow { stamp: Stamp(1) });
     let applied = apply(4, ShardEntry::escrowed(1, steps.clone()));
     leader.tally.count_steps(Index(4), &steps, &applied, leader.shard.policy_defs());
@@ -146,7 +140,7 @@ fn operations_are_counted_by_kind_and_only_checks_as_decisions() {
     };
     let plain = check(&[1], false);
     let ShardCommand::Check(check) = plain.clone() else { unreachable!() };
-    let lease = ShardCommand::Lease { check, ttl: Micros(1_000_000) };
+    let lease = ShardCommand::lease(check, Micros(1_000_000));
     let block = ShardCommand::block(PolicyId(1), Fingerprint::default(), Micros(1_000_000));
     let commands = CommandList::of([adjust(1, -1), plain, adjust(1, 1), adjust(1, 1), adjust(9, 1), lease, block]);
     let entry = ShardEntry::batch(ShardVersion::NEWEST, Stamp(2), [commands]);
@@ -264,8 +258,6 @@ fn member_exports_every_metric_in_both_formats() {
             "quorate_policy_version 7",
             "# TYPE quorate_cluster_version gauge",
             "quorate_cluster_version 2",
-            "# TYPE quorate_old_clients gauge",
-            "quorate_old_clients 4",
             "quorate_splits_total 9",
             "quorate_splitting 1",
             "quorate_warnings 1",
@@ -427,16 +419,4 @@ fn answer(policy: u32) -> CommandResult {
     let limit = LimitAnswer { policy: PolicyId(policy), allowed: true, ..LimitAnswer::default() };
     let decision = Decision { allowed: true, limits: [limit].into_iter().collect(), ..Decision::default() };
     CommandResult { place: 0, receipt: Receipt::default(), answer: Answer::Decision(decision) }
-}
-
-#[test]
-#[allow(deprecated, reason = "this test is about the released API")]
-fn released_methods_count_the_same_verdicts() {
-    let LeaderShard { mut shard, .. } = LeaderShard::with(&[("api", Mode::Enforce)]);
-    let entry = ShardEntry::batch(ShardVersion::FIRST, Stamp(1), [CommandList::of(vec![check(&[1], false); 3])]);
-    let applied = shard.apply_log_entry(Term(1), Index(2), &entry, true).unwrap();
-    let (by_batch, by_answers) = (ShardMetrics::default(), ShardMetrics::default());
-    by_batch.count_applied(Index(2), quorate_core::LogEntry::from(entry).batch().unwrap(), &applied, shard.policies());
-    by_answers.count(applied.groups[0].iter(), shard.policies());
-    assert_eq!([by_batch.verdicts(), by_answers.verdicts()], [[(PolicyId(1), [1, 2, 0])]; 2]);
 }

@@ -43,7 +43,7 @@ impl Node {
             self.advice_on_shortage(),
             self.advice_on_leader_zone(),
         ];
-        for advice in self.advice_on_shards().into_iter().chain(others.into_iter().flatten()) {
+        for advice in others.into_iter().flatten() {
             status.advice.push(advice.to_string());
             status.advice_details.push(advice);
         }
@@ -142,7 +142,6 @@ impl Cluster for Node {
             client_groups,
             load_percent: self.load_percent.load(Ordering::Relaxed),
             decisions: Some(self.ingress.latency().total().count()),
-            old_clients: Some(self.subscribers.old_clients()),
             uptime_us: self.env.clock.monotonic().since(self.started).0 as u64,
             crash_id: self.member().filter(|member| member.has_crashed()).map(|_| self.process),
             broken_links: self.member().map_or_else(Vec::new, |member| member.broken_links()),

@@ -148,7 +148,7 @@ async fn ensure_version_supported(
     if supported >= version {
         return Ok(());
     }
-    // With this code, a node of release 0.1.0 prints the message and exits.
+    // With this code, the joining node prints the message and exits.
     Err(Status::invalid_argument(format!(
         "the joining node at {} supports cluster versions up to {supported}, but the cluster is at version {version}; \
          install the quorated that the other nodes run, and start it again",

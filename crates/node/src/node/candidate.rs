@@ -28,7 +28,7 @@ pub(super) struct Candidate {
     pub(super) forming: Option<v1::Forming>,
     /// Whether the node got its ID by joining.
     pub(super) joined: bool,
-    /// The cluster's current nodes. Empty if the node has no control state, or runs release 0.1.0.
+    /// The cluster's current nodes. Empty if the node has no control state.
     pub(super) nodes: Vec<v1::Node>,
 }
 

@@ -40,21 +40,13 @@ pub(super) enum AttemptError {
 /// Retries joining through `members` until the node is a member, by this or any other means, or is rejected.
 pub(super) async fn join(node: Arc<Node>, members: Vec<String>) {
     while node.member().is_none() {
-        let mut refusals = 0;
         for address in &members {
             let problem = match try_join(&node, address).await {
                 Ok(()) => return,
                 Err(AttemptError::Local(problem)) => return node.fail(problem.to_string()),
                 Err(AttemptError::Member(JoinError::Removed(problem))) => return node.fail(Failure::Removed(problem)),
                 Err(AttemptError::Member(JoinError::NotNow(problem))) => problem,
-                Err(AttemptError::Member(JoinError::Refused(problem))) => {
-                    refusals += 1;
-                    // A member of release 0.1.0 refuses to replace a node, but a newer one may do it.
-                    if !node.forming.settings.rejoin || refusals == members.len() {
-                        return node.fail(problem);
-                    }
-                    problem
-                }
+                Err(AttemptError::Member(JoinError::Refused(problem))) => return node.fail(problem),
             };
             if node.readiness.wait(&format!("cannot join the cluster yet: {problem}")) {
                 tracing::warn!(problem, "cannot join the cluster yet; retrying");

@@ -19,7 +19,7 @@
 //! | `readiness` | whether the node serves, and the reason if it does not |
 //! | `assignment` | reserving and activating a node's membership |
 //! | `member`, `replica` | the components of a running member, and one shard replica |
-//! | `upgrade` | the control leader's check before it raises the cluster version |
+//! | `upgrade` | raising the cluster version |
 //! | `rebalancer` | moving replicas and leaderships |
 //! | `splits` | starting and finishing splits of shards |
 //! | `watchdog`, `disk_guard` | detecting removal, unreachability, duplicates and disk problems |
@@ -33,7 +33,6 @@ mod admission;
 mod assignment;
 mod bootstrap;
 mod candidate;
-mod compat;
 mod deadlines;
 mod disk_guard;
 mod environment;
@@ -87,7 +86,6 @@ use crate::tls::NodeTls;
 use crate::transport::Handler;
 
 pub use self::assignment::AssignError;
-pub use self::compat::*;
 pub use self::environment::{Environment, MakeTransport, OpenStore};
 pub use self::failure::Failure;
 pub use self::member_file::MemberFile;
@@ -104,9 +102,9 @@ pub struct Node {
     readiness: Readiness,
     forming: Forming,
     /// The `auto_split` setting.
-    auto_split: Option<bool>,
+    auto_split: bool,
     /// The `spread_leaders` setting.
-    spread_leaders: Option<bool>,
+    spread_leaders: bool,
     /// The `leader_zone` setting.
     leader_zone: Option<String>,
     /// The latest load, if the process measures it.
@@ -114,7 +112,7 @@ pub struct Node {
     /// Whether the last status had advice on missed deadlines.
     misses_deadlines: AtomicBool,
     /// The `repair_after_ms` setting.
-    repair_after: Option<std::time::Duration>,
+    repair_after: std::time::Duration,
     /// The reason why the last rebalancing round of this node could not repair a shard.
     repair_obstacle: std::sync::Mutex<Option<Obstacle>>,
     /// The shards to which that round could not add the replicas that they lack.
@@ -180,7 +178,6 @@ impl Node {
         let member = self.member().map(|member| {
             let mut reading = member.reading();
             reading.status.cluster_version = member.state().cluster_version;
-            reading.status.old_clients = Some(self.subscribers.old_clients());
             reading.status.false_positives = self.reports.counts().into_iter().collect();
             reading.status.broken_links = member.broken_links();
             self.add_advice(&mut reading.status);

@@ -25,7 +25,7 @@ use crate::control::majority::{Harm, Majority};
 use crate::control::outlook::is_up;
 use crate::control::placement::load::{Leaders, LoadHistory};
 use crate::control::placement::{self, CrashBackoff, Step};
-use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, ControlState, Feature};
+use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, ControlState};
 use crate::raft::ProposeError;
 use crate::services::admin::members::{LeaderCallError, change_membership, transfer_leadership};
 use crate::services::admin::{audit, cluster_status, evidence};
@@ -69,9 +69,7 @@ pub(super) async fn run(node: Weak<Node>) {
             continue;
         }
         if let Some(all) = clients.count(&status) {
-            let may_group = Feature::CLIENT_GROUPS.ensure_allowed(state.cluster_version).is_ok();
-            let groups = if may_group { clients.groups() } else { Vec::new() };
-            task::spawn(broadcast_client_count(Arc::clone(&node), all, groups));
+            task::spawn(broadcast_client_count(Arc::clone(&node), all, clients.groups()));
         }
         for crashed in backoff.observe(&status.nodes) {
             tracing::warn!(
@@ -80,16 +78,19 @@ pub(super) async fn run(node: Weak<Node>) {
                 "a node keeps crashing, and receives no leaderships until it has run this long; see that node's log"
             );
         }
-        if let Some(entry) = state.end_of_gap(node.now().0) {
-            audit::record(node.clone(), entry).await;
+        let (mut is_resizing, mut has_changed) = (false, false);
+        if state.is_served() {
+            if let Some(entry) = state.end_of_gap(node.now().0) {
+                audit::record(node.clone(), entry).await;
+            }
+            is_resizing = resizer.advance(&node, &state, &status).await;
+            has_changed = repair.advance(&node, &state, &status).await || growth.advance(&node, &state, &status).await;
         }
-        let is_resizing = resizer.advance(&node, &state, &status).await;
-        let has_changed = repair.advance(&node, &state, &status).await || growth.advance(&node, &state, &status).await;
         if has_changed || is_resizing || state.splits.pending.is_some() {
             pause = caps::REBALANCE_ACTIVE_INTERVAL;
         }
         let state = node.state().filter(|_| has_changed).unwrap_or(state);
-        let leaders = if node.spread_leaders.unwrap_or(state.initial_version == 0) || !state.can_gather_leaders() {
+        let leaders = if node.spread_leaders || !state.can_gather_leaders() {
             load = LoadHistory::default();
             Leaders::Spread
         } else {

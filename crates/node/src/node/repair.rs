@@ -14,11 +14,11 @@ use tokio::time::Instant;
 use super::Node;
 use crate::auth::Action;
 use crate::control::placement::repair::{self, Move, Obstacle};
-use crate::control::{ControlCommand, ControlState, Feature};
+use crate::control::{ControlCommand, ControlState};
 use crate::mutex::locked;
 use crate::services::Cluster as _;
 use crate::services::admin::members::group_name;
-use crate::{caps, memory};
+use crate::memory;
 
 /// The rebalancer's memory of the nodes that are down.
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl Repair {
             return false;
         }
         *locked(&node.shortage) = repair::shortage(state, status);
-        let next = self.next_mark(state, node.repair_delay(state)).or_else(|| node.next_repair(state, status));
+        let next = self.next_mark(state, node.repair_delay()).or_else(|| node.next_repair(state, status));
         let Some((command, action, target, detail)) = next else { return false };
         if let Err(status) = node.commit_own_change(command, action, target, detail).await {
             tracing::info!(problem = status.message(), "cannot commit a step of a repair; it will be retried");
@@ -84,10 +84,8 @@ impl Repair {
 
 impl Node {
     /// Returns the downtime after which a node counts as lost, or `None` if repair is off.
-    fn repair_delay(&self, state: &ControlState) -> Option<Duration> {
-        Feature::REPAIR.ensure_allowed(state.cluster_version).ok()?;
-        let default = (state.initial_version >= Feature::REPAIR.version()).then_some(caps::REPAIR_DELAY);
-        self.repair_after.or(default).filter(|delay| !delay.is_zero())
+    fn repair_delay(&self) -> Option<Duration> {
+        Some(self.repair_after).filter(|delay| !delay.is_zero())
     }
 
     /// Returns the next move of a lost node's replica, and notes any obstacle for the status.
@@ -120,17 +118,9 @@ impl Node {
         Some(NodeProblem::new("replicas_missing", summary, remedy))
     }
 
-    /// Returns the advice of the control group's leader, if repair is blocked, or is off without the operator's choice.
+    /// Returns the advice of the control group's leader, if repair is blocked.
     pub(super) fn advice_on_repair(&self) -> Option<NodeProblem> {
         let state = self.state().filter(|_| self.leadership().is_self)?;
-        Feature::REPAIR.ensure_allowed(state.cluster_version).ok()?;
-        if self.repair_after.is_none() && self.repair_delay(&state).is_none() {
-            return Some(NodeProblem::new(
-                "repair_off",
-                "the cluster does not rebuild the replicas of a lost node by itself, because it was created before that was possible",
-                "set `repair_after_ms = 600000` on all nodes, or 0 to keep it off",
-            ));
-        }
         let Obstacle { shard, lost, lacks_memory } =
             locked(&self.repair_obstacle).filter(|it| state.lost.contains(&it.lost))?;
         let (cause, remedy) = match lacks_memory {
@@ -147,6 +137,7 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::caps;
     use crate::control::state::tests::sample_state;
 
     /// Returns the status with the control group's `leader` and `term`, in which n3 is up or down.

@@ -1,6 +1,5 @@
 //! A shard's local replica: the sequencer's [`Proposer`], and the source of the replica's status.
 
-#![allow(deprecated, reason = "released methods of `Proposer` pass policies in their stored form")]
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -11,7 +10,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use quorate_client::task;
 use quorate_core::{
-    Answer, Applied, Bounds, Budget, BudgetStatus, CommandResult, Index, Micros, NodeId, PolicyDefs, PolicySet,
+    Answer, Applied, Bounds, Budget, BudgetStatus, CommandResult, Index, Micros, NodeId, PolicyDefs,
     Receipt, Shard, ShardId, ShardVersion, Stamp, Term,
 };
 use quorate_proto::v1;
@@ -157,7 +156,7 @@ impl Replica {
             keys_percent,
             sliding_logs_percent,
             idempotency_percent: keys.max(handles),
-            budgets: if state.version() >= ShardVersion::REQUEST_IDS { budgets.into() } else { Vec::new() },
+            budgets: budgets.into(),
             bounds_generation: state.bounds_generation(),
             evicted: usage.evicted,
             dropped_totals: state.dropped_totals().0,
@@ -177,7 +176,6 @@ impl Replica {
 impl Proposer for Replica {
     type Ticket = Ticket;
     const CONFIRMS_READS: bool = true;
-    const DENIES_WITH_OPTIONS: bool = true;
 
     fn id(&self) -> ShardId {
         self.shard
@@ -222,10 +220,6 @@ impl Proposer for Replica {
 
     fn stamp(&self) -> Stamp {
         self.state.lock().stamp()
-    }
-
-    fn policies(&self) -> Arc<PolicySet> {
-        Arc::clone(self.state.lock().policies())
     }
 
     fn bounds(&self) -> Bounds {

@@ -69,8 +69,7 @@ impl Node {
     /// Returns the node's gRPC services. They authenticate nobody: [`serve`](Self::serve) does that.
     pub fn routes(&self) -> Routes {
         let newest = self.clients.subscribe();
-        let checks = Checks::new(Arc::clone(&self.ingress), self.advertise(), Arc::clone(&self.reports), newest)
-            .with_tls(self.tls.clone());
+        let checks = Checks::new(Arc::clone(&self.ingress), Arc::clone(&self.reports), newest);
         let (node, watched) = (self.shared(), self.shared());
         let topology = Topology::new(self.clients.subscribe(), self.subscribers.clone())
             .with_freshness(move || watched.member().is_some_and(|member| member.is_up_to_date()));

@@ -4,14 +4,14 @@
 use std::sync::Weak;
 
 use quorate_core::GroupId;
-use quorate_proto::v1::{self, NodeProblem};
+use quorate_proto::v1;
 use tokio::time::{Instant, sleep};
 
 use super::Node;
 use crate::auth::Action;
 use crate::caps;
 use crate::control::placement::growth;
-use crate::control::{ControlCommand, ControlState, Feature};
+use crate::control::{ControlCommand, ControlState};
 use crate::services::Cluster as _;
 use crate::services::admin::change::commit_command;
 use crate::services::admin::members::group_name;
@@ -63,8 +63,7 @@ impl Growth {
         let are_all_up = state.live_members().all(|node| !is_down(node.id.0));
         let known = self.members.filter(|(known, _)| *known == members && are_all_up);
         let (_, since) = *self.members.insert(known.unwrap_or((members, Instant::now())));
-        let is_allowed = Feature::SPLITS.ensure_allowed(state.cluster_version).is_ok();
-        if !is_allowed || !node.auto_split.unwrap_or(state.splits.initial_nodes > 0) {
+        if !node.auto_split {
             return false;
         }
         // The operator chose the initial shard count for the initial nodes, so only further nodes cause a split.
@@ -77,22 +76,5 @@ impl Growth {
             tracing::info!(%shard, problem = status.message(), "cannot start a split; it will be retried");
         }
         true
-    }
-}
-
-impl Node {
-    /// Returns the advice to add shards, from the leader of a cluster that needs them and was upgraded to splits.
-    pub(super) fn advice_on_shards(&self) -> Option<NodeProblem> {
-        let state = self.state().filter(|state| state.splits.initial_nodes == 0 && self.auto_split.is_none())?;
-        Feature::SPLITS.ensure_allowed(state.cluster_version).ok().filter(|()| self.leadership().is_self)?;
-        let (shards, needed, members) =
-            (state.shards.len(), growth::shards_needed(&state), state.live_members().count());
-        (needed > shards).then(|| {
-            NodeProblem::new(
-                "too_few_shards",
-                format!("the cluster's {members} nodes cannot share the checks evenly with a shard count of {shards}"),
-                &format!("run `quorate cluster reshard --shards {needed}`, or set `auto_split = true` on all nodes"),
-            )
-        })
     }
 }

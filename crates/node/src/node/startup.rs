@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::form::{self, Forming};
 use super::member::{MemberError, RunningMember};
 use super::readiness::{self, Conditions, Readiness, Stage};
-use super::{Environment, Failure, MemberFile, Node, disk_guard, join, rebalancer, serving, watchdog};
+use super::{Environment, Failure, MemberFile, Node, disk_guard, join, rebalancer, serving, upgrade, watchdog};
 use crate::clock::{BOTH_CLOCKS_REQUEST, both_clocks_to_wire};
 use crate::disk::{Disk, Files, ignore_not_found};
 use crate::raft::dispatch::NodeCalls;
@@ -167,6 +167,7 @@ impl Node {
         } else {
             self.readiness.advance(Stage::Ready).await;
         }
+        task::spawn(upgrade::reach_serving_version(self.me.clone()));
         task::spawn(rebalancer::run(self.me.clone()));
         task::spawn(super::splits::finish_splits(self.me.clone()));
         tracing::info!(node = identity.node.0, cluster = %identity.cluster, "this node is a member of a cluster");
@@ -190,7 +191,7 @@ impl Node {
                         let report = crate::services::monitoring::answer(&*node, body);
                         ready(report.map_err(|error| error.to_string())).boxed()
                     }
-                    _ => peer_calls::answer(&node, &*node.env.clock, kind, body),
+                    _ => peer_calls::answer(&node, &*node.env.clock, node.env.commands_version, kind, body),
                 }
             }
             None => ready(Err("the node is stopping".to_owned())).boxed(),

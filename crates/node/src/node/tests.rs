@@ -135,8 +135,8 @@ impl Net {
         };
         let config = Config {
             forming: machine.forming.clone(),
-            auto_split: Some(false),
-            spread_leaders: Some(true),
+            auto_split: false,
+            spread_leaders: true,
             ..settings.into()
         };
         let node = Node::start_with_config(config, env, NodeTls::default()).await;
@@ -209,7 +209,6 @@ impl JoinTransport for Net {
     async fn join(&self, address: &str, request: v1::JoinRequest) -> Result<v1::JoinResponse, JoinError> {
         let node = self.find(address).map_err(JoinError::NotNow)?;
         // Release 0.1.0 does not know this field.
-        let request = v1::JoinRequest { replace: request.replace && node.env.commands_version > 2, ..request };
         node.admit(request).await.map_err(|status| JoinError::from_status(address, &status))
     }
 }

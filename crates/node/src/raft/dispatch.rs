@@ -248,7 +248,7 @@ fn ensure_consecutive(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), D
 
 /// Removes an append's commit index if it is from a later term than the append.
 ///
-/// A node of release 0.1.0 that is deposed and elected again can pair entries that have since been replaced with a
+/// An older node that is deposed and elected again can pair entries that have since been replaced with a
 /// commit index that covers them. A leader publishes a commit index only at an entry of its own term, so the term
 /// reveals every such append.
 fn drop_foreign_commit(append: &mut AppendEntriesRequest<TypeConfig>) {

@@ -316,8 +316,8 @@ impl Message for AppendEntriesResponse {
 pub struct Appended {
     /// The verdict.
     pub response: AppendEntriesResponse,
-    /// The follower's vote timeout: how long it refuses votes after hearing from a leader. `None` if the follower runs
-    /// an older release that does not report it.
+    /// The follower's vote timeout: how long it refuses votes after hearing from a leader. `None` if the follower does
+    /// not report it.
     pub patience: Option<Micros>,
 }
 
@@ -336,8 +336,7 @@ impl Message for Appended {
     }
 }
 
-/// A message of an election, followed by its sender's sync latency. 0.1.0 ignores the latency and sends none, which is
-/// read as zero.
+/// A message of an election, followed by its sender's sync latency. A missing latency is read as zero.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct WithLatency<M>(pub(super) M, pub(super) Duration);
 

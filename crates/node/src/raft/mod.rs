@@ -5,7 +5,6 @@ mod acknowledgments;
 pub mod applied;
 mod children;
 pub mod codec;
-mod compat;
 pub mod config;
 pub mod control_machine;
 pub mod dispatch;
@@ -23,7 +22,6 @@ pub mod types;
 
 pub use applied::Applied;
 pub(crate) use children::{Children, Seed};
-pub use compat::*;
 pub use control_machine::ControlMachine;
 pub use dispatch::Dispatch;
 pub(crate) use group::IdleHeartbeats;

@@ -167,7 +167,6 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-pub use super::compat::for_runtime::*;
 
 #[cfg(test)]
 mod tests {

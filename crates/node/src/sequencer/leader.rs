@@ -19,6 +19,7 @@ use super::own_entries::{OwnEntries, PolicyFeed};
 use super::proposer::Proposer;
 use super::queue::Queue;
 use super::term::{Interest, LeaderTerm};
+use super::version::reach_serving_version;
 use crate::caps;
 use crate::clock::ClusterClock;
 use crate::mutex::locked;
@@ -37,14 +38,18 @@ pub(super) async fn run<S: Proposer>(
     loop {
         let now = *leadership.borrow_and_update();
         if now.is_self {
-            if !clock.read().1.trusted {
-                // The wait for the clock has no bound, so hold no frames during it.
-                queue.close(now.leader);
-            }
+            let ready = async {
+                reach_serving_version(&*shard, &queue, now.leader).await;
+                if !clock.read().1.trusted {
+                    // The wait for the clock has no bound, so hold no frames during it.
+                    queue.close(now.leader);
+                }
+                clock.trusted().await;
+            };
             tokio::select! {
                 biased;
                 () = term_ended(&leadership, now.term) => queue.close(successor(&leadership)),
-                () = clock.trusted() => {}
+                () = ready => {}
             }
             if !has_ended(&leadership, now.term) {
                 let context = Context::new(Arc::clone(&shard), clock.clone(), Arc::clone(&queue), now.term);

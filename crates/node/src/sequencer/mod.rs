@@ -33,10 +33,10 @@
 //! - Within a term, batches are proposed in the order of their stamps.
 //! - Upgrades, lags, policies, capacity bounds, splits, forfeits and the ticks that advance an idle shard's time enter the log only
 //!   here.
-//! - No entry has a version above the cluster version, and no batch has a version above the shard's.
+//! - No entry has a version above the cluster version, and no batch has a version above the shard's. Until the shard can
+//!   be served, the only entry is its upgrade.
 
 mod admission;
-mod compat;
 mod context;
 mod directives;
 mod early;
@@ -57,16 +57,10 @@ mod tests;
 use std::sync::Arc;
 
 use quorate_client::task;
-use quorate_core::{
-    Answer, Bounds, CommandList, CommandResult, NodeId, PolicyDefs, Receipt, Refusal, ShardId, ShardVersion, TimeLag,
-    reasons,
-};
+use quorate_core::{Bounds, NodeId, PolicyDefs, ShardId, TimeLag};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-#[allow(deprecated)]
-#[doc(hidden)]
-pub use compat::*;
 pub use directives::Directives;
 pub use early::denials::DenialCandidate;
 pub use proposer::Proposer;
@@ -109,27 +103,9 @@ impl Sequencer {
     }
 
     /// Submits a frame. The reply arrives through its [`ReplySlot`]. If the frame is rejected or answered early, that can
-    /// happen before this call returns. Each command that needs a later shard version is refused, and the others are
-    /// decided as usual.
-    pub(crate) fn enqueue(&self, mut frame: QueuedFrame) {
-        if let Some(version) = self.version_below(&frame.group) {
-            let reason = reasons::needs_upgrade(version);
-            let receipt = Receipt { shard: self.shard, place: Receipt::UNLOGGED, ..Receipt::default() };
-            for (place, _) in frame.group.commands.extract_if(.., |(_, it)| it.min_version() > version) {
-                let answer = Answer::Refused(Refusal::Invalid(reason));
-                frame.reply.add_early_answer(CommandResult { place, receipt, answer });
-            }
-            if frame.commands() == 0 {
-                return frame.reply.reply(Ok(Vec::new()));
-            }
-        }
+    /// happen before this call returns.
+    pub(crate) fn enqueue(&self, frame: QueuedFrame) {
         self.queue.push(frame);
-    }
-
-    /// Returns the shard's version, if it is below the one that `group` needs. A version never decreases.
-    pub(crate) fn version_below(&self, group: &CommandList) -> Option<ShardVersion> {
-        let needed = group.min_version();
-        (needed > ShardVersion::FIRST).then(|| self.reader.version()).filter(|version| *version < needed)
     }
 
     /// Returns the time at which a command would be decided now, if this node leads. Must not be called under the
@@ -156,7 +132,8 @@ impl Sequencer {
         self.queue.accepts()
     }
 
-    /// Returns `Ok` if the sequencer proposes frames: this node leads the shard and the cluster clock is trusted.
+    /// Returns `Ok` if the sequencer proposes frames: this node leads the shard, that can be served, and the cluster
+    /// clock is trusted.
     /// Otherwise returns the leader, if known.
     pub fn leads(&self) -> Result<(), Option<NodeId>> {
         self.queue.is_open()

@@ -115,46 +115,36 @@ impl OwnEntries {
             return Some((ShardEntry::Split { stamp: context.stamp().1, child, at }, contents));
         }
         let bounds = directives.bounds_for(self.proposed_bounds.unwrap_or_else(|| context.shard.bounds()));
-        let mut commands = Vec::from_iter(self.due_bounds(context, bounds.unwrap_or(self.bounds)));
-        if let Some(newest) = self.due_policies(context, pipeline) {
-            if commands.is_empty() && self.must_store_changes(context, &newest) {
-                let (tick, mut contents) = self.batch(context, vec![ShardCommand::Tick]);
-                // Only one is in flight at a time, so that checks pass between them.
-                contents.changes_policies = true;
-                return Some((tick, contents));
-            }
-            let step = Some((context.policies.version(), newest.version()));
-            let change = PolicyChange::new(&context.policies, &newest);
-            // Only an entry of its own can be applied as a `LongStep`.
-            let needs_entry = self.version() >= ShardVersion::BOUNDED_STEPS;
-            if !needs_entry && !context.policies.has_options() && !newest.has_options() {
-                self.proposed_policies = step;
-                commands.push(ShardCommand::ChangePolicies(change));
-            } else if commands.is_empty() && self.version() >= ShardVersion::ESCROW {
-                self.proposed_policies = step;
-                self.storing_until = None;
-                (contents.changes_policies, contents.may_restore_allowance) = (true, true);
-                return Some((ShardEntry::Policies { stamp: context.stamp().1, change }, contents));
-            }
+        if let Some(command) = self.due_bounds(context, bounds.unwrap_or(self.bounds)) {
+            // It gets a batch of its own: added to a full batch, it would make the entry too long to decode.
+            return Some(self.batch(context, command));
         }
-        self.may_be_due = !commands.is_empty();
-        // These get a batch of their own: added to a full batch, they would make the entry too long to decode.
-        self.may_be_due.then(|| self.batch(context, commands))
+        let Some(newest) = self.due_policies(context, pipeline) else {
+            self.may_be_due = false;
+            return None;
+        };
+        if self.must_store_changes(context, &newest) {
+            let (tick, mut contents) = self.batch(context, ShardCommand::Tick);
+            // Only one is in flight at a time, so that checks pass between them.
+            contents.changes_policies = true;
+            return Some((tick, contents));
+        }
+        self.proposed_policies = Some((context.policies.version(), newest.version()));
+        self.storing_until = None;
+        (contents.changes_policies, contents.may_restore_allowance) = (true, true);
+        let change = PolicyChange::new(&context.policies, &newest);
+        Some((ShardEntry::Policies { stamp: context.stamp().1, change }, contents))
     }
 
     /// Returns whether ticks must store the plan changes that are due before the shard gets the `newest` policies. It would
     /// otherwise store them all at once. Those that fall due meanwhile are left to it, or the policies might never arrive.
     fn must_store_changes<S: Proposer>(&mut self, context: &mut Context<S>, newest: &PolicyDefs) -> bool {
         let due = context.shard.read(|shard, _| LongStep::changes_due(shard, newest)).flatten();
-        self.version() >= ShardVersion::BOUNDED_STEPS
-            && due.is_some_and(|due| due <= *self.storing_until.get_or_insert_with(|| context.stamp().1))
+        due.is_some_and(|due| due <= *self.storing_until.get_or_insert_with(|| context.stamp().1))
     }
 
     /// Returns the shard's lag, if a new leader would derive another one from the log.
     fn due_lag<S: Proposer>(&mut self, context: &mut Context<S>) -> Option<TimeLag> {
-        if self.version() < ShardVersion::TIME_LAG {
-            return None;
-        }
         let logged = self.proposed_lag.or_else(|| context.shard.read(|shard, _| shard.time_lag()))?;
         let actual = context.lag();
         let predicted = lag::remaining(logged, actual.stamp.saturating_add(actual.behind));
@@ -171,7 +161,6 @@ impl OwnEntries {
             return false;
         }
         self.proposed_split != Some(split)
-            && self.version() >= ShardVersion::SHARES
             && context.shard.read(|shard, _| shard.arc().contains(split.at)) == Some(true)
     }
 
@@ -194,13 +183,13 @@ impl OwnEntries {
         })
     }
 
-    /// Returns a batch of the leader's own commands.
+    /// Returns a batch of one of the leader's own commands.
     pub(super) fn batch<S: Proposer>(
         &self,
         context: &mut Context<S>,
-        commands: Vec<ShardCommand>,
+        command: ShardCommand,
     ) -> (ShardEntry, Contents) {
-        let group = CommandList::of(commands);
+        let group = CommandList::of([command]);
         let mut contents = Contents::default();
         contents.add(&group);
         (ShardEntry::batch(self.version(), context.stamp().1, [group]), contents)

@@ -1,13 +1,11 @@
 //! The sequencer's interface to a shard, which tests implement with a fake.
 
-#![allow(deprecated, reason = "released methods of the trait pass policies in their stored form")]
 
 use std::future::Future;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_core::{
-    Applied, Bounds, CommandResult, Index, PolicyCatalog, PolicyDefs, PolicySet, Shard, ShardId, ShardVersion, Stamp,
+    Applied, Bounds, CommandResult, Index, PolicyDefs, Shard, ShardId, ShardVersion, Stamp,
     Term,
 };
 use tokio::sync::watch;
@@ -25,9 +23,6 @@ pub trait Proposer: Send + Sync + 'static {
 
     /// Whether the replica implements [`confirm_read`](Self::confirm_read). Otherwise peeks go through the log.
     const CONFIRMS_READS: bool = false;
-    /// Whether [`deny`](Self::deny) uses [`DenialCandidate::denial`]. Otherwise it gets no check with a caller's limit
-    /// or a floor.
-    const DENIES_WITH_OPTIONS: bool = false;
 
     /// Returns the shard's ID.
     fn id(&self) -> ShardId;
@@ -48,7 +43,7 @@ pub trait Proposer: Send + Sync + 'static {
     /// Returns the stamp of the last applied batch.
     fn stamp(&self) -> Stamp;
     /// Returns the applied policy set.
-    fn policies(&self) -> Arc<PolicySet>;
+    fn policy_defs(&self) -> PolicyDefs;
     /// Returns the applied capacity bounds.
     fn bounds(&self) -> Bounds;
     /// Returns, for each candidate, a denial if the applied state is certain to deny it at `stamp`, and otherwise
@@ -68,27 +63,14 @@ pub trait Proposer: Send + Sync + 'static {
     /// expire.
     fn expires_at(&self) -> Option<Stamp>;
     /// Returns the shard's applied version.
-    fn version(&self) -> ShardVersion {
-        ShardVersion::FIRST
-    }
+    fn version(&self) -> ShardVersion;
     /// Returns a channel with the newest shard version that the cluster version allows. Its last value stays valid
     /// after it closes.
-    fn allowed_version(&self) -> watch::Receiver<ShardVersion> {
-        watch::channel(ShardVersion::FIRST).1
-    }
+    fn allowed_version(&self) -> watch::Receiver<ShardVersion>;
     /// Returns a channel with the bounds and the split that the shard's leader must propose. Its last value stays valid
     /// after it closes.
     fn directives(&self) -> watch::Receiver<Directives> {
         watch::channel(Directives::default()).1
-    }
-    /// Returns the applied policies with all their settings.
-    fn policy_defs(&self) -> PolicyDefs {
-        self.catalog().into()
-    }
-    #[doc(hidden)]
-    #[deprecated(note = "implement and call `policy_defs`")]
-    fn catalog(&self) -> PolicyCatalog {
-        PolicyCatalog::new(self.policies(), [])
     }
     /// Calls `read` with the applied state and the index of its last entry. The default returns `None`, so that the
     /// sequencer never opens the escrow.

@@ -13,7 +13,6 @@
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::net::IpAddr;
-use std::panic::RefUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::{Context, Poll, Waker};
 
@@ -60,7 +59,7 @@ impl QueuedFrame {
 }
 
 /// The part of a leader that can be used without its task.
-pub(super) trait FastPath: Send + Sync + RefUnwindSafe {
+pub(super) trait FastPath: Send + Sync {
     /// Answers the frame or adds it to an entry. Returns what is left of it if it must be queued instead.
     fn serve(&self, submission: QueuedFrame) -> Option<QueuedFrame>;
     /// Returns the shard's current time.

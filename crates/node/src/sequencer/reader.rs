@@ -1,21 +1,19 @@
 //! Read access to a replica's applied state, for callers that do not know the type of its [`Proposer`].
 
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use quorate_core::{PolicyDefs, Shard, ShardVersion};
+use quorate_core::{PolicyDefs, Shard};
 
 use super::proposer::Proposer;
 
 /// A handle for reading one replica. Clones refer to the same replica.
-pub(crate) struct ShardReader(AssertUnwindSafe<Arc<dyn Replica>>);
+#[derive(Clone)]
+pub(crate) struct ShardReader(Arc<dyn Replica>);
 
 /// The object-safe part of a [`Proposer`] that only reads.
 trait Replica: Send + Sync {
     fn visit(&self, visit: &mut dyn FnMut(&Shard));
-    fn newest_allowed(&self) -> ShardVersion;
-    fn applied_version(&self) -> ShardVersion;
     fn applied_policies(&self) -> PolicyDefs;
     fn is_sole_leader(&self) -> bool;
     fn has_pending_split(&self) -> bool;
@@ -24,14 +22,6 @@ trait Replica: Send + Sync {
 impl<S: Proposer> Replica for S {
     fn visit(&self, visit: &mut dyn FnMut(&Shard)) {
         self.read(|shard, _| visit(shard));
-    }
-
-    fn newest_allowed(&self) -> ShardVersion {
-        *self.allowed_version().borrow()
-    }
-
-    fn applied_version(&self) -> ShardVersion {
-        self.version()
     }
 
     fn applied_policies(&self) -> PolicyDefs {
@@ -50,7 +40,7 @@ impl<S: Proposer> Replica for S {
 
 impl ShardReader {
     pub(super) fn new<S: Proposer>(shard: &Arc<S>) -> ShardReader {
-        ShardReader(AssertUnwindSafe(Arc::<S>::clone(shard)))
+        ShardReader(Arc::<S>::clone(shard))
     }
 
     /// Calls `read` with the applied state, under the shard's lock. Returns `None` if the proposer offers no state.
@@ -58,16 +48,6 @@ impl ShardReader {
         let (mut read, mut result) = (Some(read), None);
         self.0.visit(&mut |shard| result = read.take().map(|read| read(shard)));
         result
-    }
-
-    /// Returns the shard's applied version.
-    pub(crate) fn version(&self) -> ShardVersion {
-        self.0.applied_version()
-    }
-
-    /// Returns whether the cluster version has been raised, and the shard has yet to follow.
-    pub(crate) fn is_upgrading(&self) -> bool {
-        self.version() < self.0.newest_allowed()
     }
 
     /// Returns whether the shard has a split whose child is not in the topology yet.
@@ -83,12 +63,6 @@ impl ShardReader {
     /// Returns whether this node holds the leader lease, so that what it has read before this call is current.
     pub(crate) fn has_lease(&self) -> bool {
         self.0.is_sole_leader()
-    }
-}
-
-impl Clone for ShardReader {
-    fn clone(&self) -> Self {
-        ShardReader(AssertUnwindSafe(Arc::clone(&self.0.0)))
     }
 }
 

@@ -1,6 +1,5 @@
 //! Replies to frames. Every frame gets exactly one.
 
-use std::panic::AssertUnwindSafe;
 
 use quorate_core::{CommandResult, NodeId, ShardId};
 use tokio::sync::mpsc;
@@ -50,7 +49,7 @@ pub struct ReplySlot {
     /// The frame's keys, which are counted together with their answers.
     keys: Option<Box<FrameKeys>>,
     /// Wrapped so that the slot stays `UnwindSafe`, as released. A panic can only leave a count incomplete.
-    timer: Option<AssertUnwindSafe<DecisionTimer>>,
+    timer: Option<DecisionTimer>,
 }
 
 impl ReplySlot {
@@ -68,7 +67,7 @@ impl ReplySlot {
 
     /// Stops `timer` when the frame is answered or fails.
     pub(crate) fn timed(mut self, timer: DecisionTimer) -> ReplySlot {
-        self.timer = Some(AssertUnwindSafe(timer));
+        self.timer = Some(timer);
         self
     }
 
@@ -86,7 +85,7 @@ impl ReplySlot {
         let early_answers = std::mem::take(&mut self.early_answers);
         let (keys, mut timer) = (self.keys.take(), self.timer.take());
         if let Err(failure) = outcome
-            && let Some(AssertUnwindSafe(timer)) = timer.take()
+            && let Some(timer) = timer.take()
         {
             timer.fail(matches!(failure, Failure::Overloaded | Failure::Deadline));
         }
@@ -98,7 +97,7 @@ impl ReplySlot {
             if let Some(keys) = keys {
                 keys.count(&answers);
             }
-            if let Some(AssertUnwindSafe(timer)) = timer {
+            if let Some(timer) = timer {
                 timer.stop(&answers);
             }
             answers

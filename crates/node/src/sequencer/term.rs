@@ -213,7 +213,7 @@ impl<S: Proposer> LeaderTerm<S> {
         if now < at {
             return Some(at);
         }
-        let (entry, contents) = self.own.batch(&mut self.context, vec![ShardCommand::Tick]);
+        let (entry, contents) = self.own.batch(&mut self.context, ShardCommand::Tick);
         self.pipeline.push(&self.context, entry, contents, self.context.now());
         None
     }

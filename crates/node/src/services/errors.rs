@@ -10,6 +10,10 @@ pub const NO_CLUSTER: &str = "this node is in no cluster yet; if it has `initial
      otherwise create one from new nodes with `quorate cluster init --nodes …`, \
      or, if this node has lost its data, restart it with \
      `rejoin`, or remove it from its cluster and restart it with --join";
+/// The error text while the cluster version is below the one at which this node serves.
+pub(crate) const UPGRADING: &str = "the cluster is being upgraded from an older version, and this node serves nothing until \
+    then; retry shortly, or see `quorate cluster health`";
+
 /// The error message of a member that has not received the cluster's control state yet.
 pub const JOINING: &str = "this node has not received the cluster's state yet; retry shortly, or ask another node";
 

@@ -369,7 +369,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
         let ingress = Arc::new(Ingress::new(clock));
-        ingress.add_shard(ShardHandle { sequencer, arc, policies: Box::new(move || shard.policies()) });
+        ingress.add_shard(ShardHandle { sequencer, arc });
         let (ring_secret, table_secret) = (RingSecret([7; 16]), TableSecret([8; 16]));
         ingress.set_view(ClusterView { epoch: Epoch(1), ring_secret, table_secret, shards: BTreeSet::from([id]) });
 

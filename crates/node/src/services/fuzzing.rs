@@ -1,16 +1,15 @@
 //! Entry points for the fuzz targets. They are not part of the public API.
 
-use quorate_core::{Fingerprint, ShardCommand, ShardId, ShardVersion};
+use quorate_core::{Fingerprint, ShardCommand};
 use quorate_proto::convert::unpack_commands;
 use quorate_proto::v1;
 
 use super::node_command::{Record, unpack_correction};
 
-/// Returns the commands that the leader of a shard at `version` logs for a forwarded `command`, or `None` if it is malformed.
+/// Returns the commands that the leader of a shard logs for a forwarded `command`, or `None` if it is malformed.
 pub fn forwarded_commands(
     command: &v1::NodeCommand,
     home: Option<u64>,
-    version: ShardVersion,
 ) -> Option<Vec<(u32, ShardCommand)>> {
     let commands = match &command.command {
         Some(v1::node_command::Command::Frame(frame)) => {
@@ -18,5 +17,5 @@ pub fn forwarded_commands(
         }
         other => unpack_correction(other.as_ref()).ok()?,
     };
-    Record::of(command, home, ShardId(1), version).ok()?.wrap(commands).ok()
+    Record::of(command, home).ok()?.wrap(commands).ok()
 }

@@ -3,7 +3,6 @@
 //! The code behind ingress sees no protobuf. The text of keys goes only to key tracking, and to the policies that record
 //! usage. Nothing is logged per frame.
 
-#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,7 +12,7 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::{
-    CommandList, Epoch, Fingerprint, Micros, NodeId, PolicyId, PolicySet, RingSecret, ShardId, TableSecret,
+    CommandList, Epoch, Fingerprint, Micros, NodeId, PolicyId, RingSecret, ShardId, TableSecret,
 };
 use quorate_http::unserved::Unserved;
 use quorate_proto::convert::limits::with_recorded_keys;
@@ -52,8 +51,6 @@ pub struct ShardHandle {
     /// The range of the ring whose keys go to the shard. It includes what splits have given away: the shard may have
     /// stored answers for those keys, and refuses them otherwise.
     pub arc: quorate_core::HashRange,
-    /// Returns the policy set that the replica has applied.
-    pub policies: Box<dyn Fn() -> Arc<PolicySet> + Send + Sync>,
 }
 
 impl fmt::Debug for ShardHandle {
@@ -264,12 +261,12 @@ impl Ingress {
             }));
         };
         handle.sequencer.accepts().map_err(|leader| with_epoch(not_leader(head.shard, leader)))?;
-        let applied = (handle.policies)();
+        let policies = handle.sequencer.reader().policies();
         // Policy IDs only increase, so only an ID above the shard's highest can be a policy that is still to arrive.
         // Known policies are evaluated in the shard's version, which the answer reports, because an update may take
         // long to arrive.
-        let newest = applied.policies.last().map(|policy| policy.id);
-        let is_behind = head.policy_version > applied.version;
+        let newest = policies.as_slice().last().map(|policy| policy.id);
+        let is_behind = head.policy_version > policies.version();
         let mut keys = KeyCollector::new(frame);
         let commands = unpack_commands(frame, |policy: PolicyId, key| {
             if is_behind && Some(policy) > newest {
@@ -295,13 +292,12 @@ impl Ingress {
                     let text = format!(
                         "the shard has policy set {} but the client uses {}, and the command at position {place} names \
                          a new policy; retry shortly",
-                        applied.version, head.policy_version
+                        policies.version(), head.policy_version
                     );
                     error(ErrorCode::PoliciesBehind, text)
                 }
             })
         })?;
-        let policies = handle.sequencer.reader().policies();
         let needs_texts = policies.records_usage() || !frame.requests.is_empty();
         let texts = if needs_texts { keys.texts().collect() } else { BTreeMap::new() };
         let mut commands = with_recorded_keys(commands, &texts, &policies);
@@ -309,14 +305,8 @@ impl Ingress {
             let requester = Requester { principal, secret: view.table_secret };
             requester.wrap(&frame.requests, &mut commands, &texts, &policies).map_err(with_epoch)?;
         }
-        let mut group = CommandList::new(head.frame, edit(commands)?);
-        if let Some(version) = handle.sequencer.version_below(&group) {
-            group.commands.iter_mut().for_each(|(_, command)| command.downgrade_to(version));
-            if group.min_version() > version && handle.sequencer.reader().is_upgrading() {
-                return Err(with_epoch(upgrading(head.shard)));
-            }
-        }
-        self.hot_keys.follow_policies(applied.version, || handle.sequencer.reader().policies());
+        let group = CommandList::new(head.frame, edit(commands)?);
+        self.hot_keys.follow_policies(policies.version(), || policies.clone());
         let timeout = head.budget.map_or(caps::FRAME_TIMEOUT, |budget| budget.min(caps::FRAME_TIMEOUT));
         let arrived = self.clock.monotonic();
         let deadline = Monotonic(arrived.0.saturating_add(timeout.0));
@@ -339,7 +329,7 @@ impl Ingress {
             return Ok(());
         }
         let reply = reply.counting(keys.finish(frame, &policies, &self.hot_keys, arrived));
-        let reply = reply.timed(self.latency.start(arrived, applied).with_deadline(&group, timeout));
+        let reply = reply.timed(self.latency.start(arrived, policies).with_deadline(&group, timeout));
         let first = head.first || head.frame.is_none();
         handle.sequencer.enqueue(QueuedFrame { group, from, arrived, deadline, first, reply });
         Ok(())
@@ -389,11 +379,6 @@ pub(super) fn error(code: ErrorCode, message: impl Into<String>) -> v1::Error {
     v1::Error { code: code.into(), message: message.into(), ..v1::Error::default() }
 }
 
-/// Returns the error for an operation that reaches a shard just before the shard's upgrade.
-pub(super) fn upgrading(shard: ShardId) -> v1::Error {
-    error(ErrorCode::PoliciesBehind, format!("{shard} is being upgraded to the cluster version; retry shortly"))
-}
-
 fn not_leader(shard: ShardId, leader: Option<NodeId>) -> v1::Error {
     let message = match leader {
         Some(leader) => format!("this node does not lead {shard}; the leader is {leader}"),
@@ -402,4 +387,3 @@ fn not_leader(shard: ShardId, leader: Option<NodeId>) -> v1::Error {
     v1::Error { leader: leader.map_or(0, |leader| leader.0), ..error(ErrorCode::NotLeader, message) }
 }
 
-pub use super::compat::for_ingress::*;

@@ -6,7 +6,6 @@ pub mod admin;
 pub mod checks;
 mod client_count;
 pub(crate) mod client_groups;
-mod compat;
 mod errors;
 mod forward;
 mod frame_authorizer;
@@ -36,7 +35,7 @@ mod wire_tests;
 
 pub use admin::{Admin, Cluster};
 pub use checks::Checks;
-pub use compat::*;
+pub(crate) use errors::UPGRADING;
 pub use errors::{JOINING, NO_CLUSTER};
 pub use frames::Frames;
 pub use health::Health;

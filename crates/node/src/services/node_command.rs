@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_core::reasons::Reason;
 use quorate_core::{
     Answer, AttemptStep, Charge, CommandResult, Cost, Fingerprint, HashRange, IdempotencyKey, Micros, PolicyId,
-    Receipt, RecordClass, RecordOptions, Refusal, Retention, Shard, ShardCommand, ShardId, ShardVersion, Stamp,
+    Receipt, RecordClass, RecordOptions, Refusal, Retention, Shard, ShardCommand, ShardId, Stamp,
     reasons,
 };
 use quorate_proto::convert::limits::{self, tightest};
@@ -19,7 +19,7 @@ use quorate_proto::v1::record_options::{Attempt, Class};
 use quorate_proto::v1::{self, ErrorCode};
 
 use super::forward::errors::DIVIDED;
-use super::ingress::{error, upgrading};
+use super::ingress::{error};
 use super::limits::refund_digest;
 
 /// Commands, each with its position in its frame.
@@ -97,34 +97,11 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Returns the record of `command`, which is addressed to the hash `home`, in a shard that has applied `version`.
-    ///
-    /// The version must be read while this node leads the shard. A grant that reserved the record of its correction is
-    /// then applied, so the correction keeps the options that lead it to that record.
-    pub(super) fn of(
-        command: &v1::NodeCommand,
-        home: Option<u64>,
-        shard: ShardId,
-        version: ShardVersion,
-    ) -> Result<Record, v1::Error> {
+    /// Returns the record of `command`, which is addressed to the hash `home`.
+    pub(super) fn of(command: &v1::NodeCommand, home: Option<u64>) -> Result<Record, v1::Error> {
         let key = command.record.as_ref().map(record_from_wire).transpose()?;
-        if version < ShardVersion::REQUEST_IDS
-            && key.is_some_and(|key| matches!(key.retention, Retention::KeyFor { .. }))
-        {
-            return Err(upgrading(shard));
-        }
-        let attempt = command.options.as_ref().and_then(|options| options.attempt);
-        if version < ShardVersion::HOLDERS && matches!(attempt, Some(Attempt::GivesUp(_) | Attempt::SupersedesUs(_))) {
-            return Err(upgrading(shard));
-        }
-        let options = match &command.options {
-            Some(wire) if version >= ShardVersion::SHARES => {
-                Some(options_from_wire(wire, home, key.is_none(), version)?)
-            }
-            Some(wire) if wire.transient => return Err(upgrading(shard)),
-            _ => None,
-        };
-        let rolls_back = version >= ShardVersion::ROLLBACKS && options.as_ref().is_some_and(|it| it.is_rollback);
+        let options = command.options.as_ref().map(|wire| options_from_wire(wire, home, key.is_none())).transpose()?;
+        let rolls_back = options.as_ref().is_some_and(|it| it.is_rollback);
         Ok(Record { key, rolls_back, options: options.filter(|options| key.is_some() || options.reserve.is_some()) })
     }
 
@@ -152,13 +129,11 @@ fn options_from_wire(
     wire: &v1::RecordOptions,
     home: Option<u64>,
     has_no_key: bool,
-    version: ShardVersion,
 ) -> Result<RecordOptions, v1::Error> {
     let mut options = RecordOptions::new(&wire.owner);
     (options.home, options.layout) = (home, wire.layout);
     options.transient = wire.transient || has_no_key;
     options.reserve = wire.reserve_us.map(|us| Micros(us.clamp(0, quorate_core::caps::SPAN_MAX_US)));
-    if version >= ShardVersion::REQUEST_IDS {
         (options.skips_denial, options.provisional) = (wire.skips_denial, wire.provisional);
         options.is_rollback = wire.is_rollback;
         options.class = match wire.class() {
@@ -166,15 +141,12 @@ fn options_from_wire(
             Class::Denial => RecordClass::Denial,
             Class::Release => RecordClass::Release,
         };
-    }
-    if version >= ShardVersion::HOLDERS {
         options.attempt = wire.attempt.map(|attempt| match attempt {
             Attempt::Holds(number) => AttemptStep::Hold(number),
             Attempt::HoldsOrMovesOn(number) => AttemptStep::HoldOrMoveOn(number),
             Attempt::GivesUp(number) => AttemptStep::GiveUp(number),
             Attempt::SupersedesUs(us) => AttemptStep::Supersede(Stamp(us)),
         });
-    }
     if let Some(receipt) = &wire.follows {
         options.follow(&receipt_from_wire(Some(receipt)).map_err(|_| malformed("receipt"))?);
     }
@@ -238,7 +210,7 @@ pub(super) fn range_to_wire(range: HashRange) -> v1::Range {
     v1::Range { first: range.start, last: range.end_inclusive }
 }
 
-/// Decodes a range. The leaders of earlier releases send none, and have no splits.
+/// Decodes a range.
 pub(super) fn range_from_wire(range: Option<v1::Range>) -> HashRange {
     range.map_or(HashRange::WHOLE, |range| HashRange { start: range.first, end_inclusive: range.last })
 }

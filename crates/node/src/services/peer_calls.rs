@@ -18,12 +18,13 @@ use super::admin::evidence::{self, PROBE_DISK};
 use super::admin::replies::reply_to_wire;
 use super::admin::{Cluster, catch_up};
 use crate::clock::{Clock, clock_to_wire};
-use crate::control::{COMMANDS_VERSION, ControlCommand};
+use crate::control::ControlCommand;
 
 /// Handles one call from another node. The returned future resolves to the response body or an error message.
 pub fn answer<C: Cluster>(
     cluster: &Arc<C>,
     clock: &dyn Clock,
+    supported_version: u32,
     kind: Kind,
     body: Bytes,
 ) -> BoxFuture<'static, Result<Bytes, String>> {
@@ -40,7 +41,7 @@ pub fn answer<C: Cluster>(
             async move { catch_up::answer(&*cluster).await.ok_or_else(not_leader) }.boxed()
         }
         Kind::Control => {
-            let command = match ControlCommand::decode(&body, COMMANDS_VERSION) {
+            let command = match ControlCommand::decode(&body, supported_version) {
                 Ok(command) => command,
                 Err(error) => return ready(Err(error.to_string())).boxed(),
             };

@@ -10,7 +10,6 @@
 //! Invariant: a single task watches the control state and distributes its parts. It updates ingress before it signals
 //! the topology publisher, so that no client learns of a topology before its node's ingress does.
 
-#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -102,8 +101,7 @@ impl ShardRegistry {
         self.client_count.add(id, sessions);
         let (clock, policy_defs) = (self.clock.clone(), self.policy_defs.clone());
         let (sequencer, _) = Sequencer::spawn(shard.clone(), clock, policy_defs, bounds, self.queue);
-        let policies = Box::new(move || shard.policies());
-        self.ingress.add_shard(ShardHandle { sequencer, arc, policies });
+        self.ingress.add_shard(ShardHandle { sequencer, arc });
         task::spawn(signal_leader_changes(leadership, self.changes.clone()));
     }
 
@@ -194,7 +192,5 @@ fn build_snapshot(state: &ControlState, leaders: &Leaders, counts: Counts) -> To
         policy_clients: counts.policy_clients,
         cluster_version: state.cluster_version,
     };
-    let stored = state.policy_defs().stored();
-    let options = stored.all_options().map(|(id, options)| (id, options.clone())).collect();
-    TopologySnapshot { topology, policies: Arc::clone(stored.set()), options: Arc::new(options) }
+    TopologySnapshot { topology, policies: state.policy_defs().clone() }
 }

@@ -5,13 +5,12 @@
 //! pruned only if the policy version has changed since the last report, which keeps reports cheap: anyone can send any
 //! number of them.
 
-#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use quorate_core::text::escape;
-use quorate_core::{PolicySet, PolicyVersion};
+use quorate_core::{PolicyDefs, PolicyVersion};
 use quorate_proto::v1;
 use tokio::time::Instant;
 use tonic::Status;
@@ -40,7 +39,7 @@ impl Reports {
     /// # Errors
     /// Fails, and counts nothing, if the report names no policy, too many, or an unknown one, or if its note is too
     /// long.
-    pub fn record(&self, report: &v1::FalsePositiveReport, in_force: &PolicySet) -> Result<(), Status> {
+    pub fn record(&self, report: &v1::FalsePositiveReport, in_force: &PolicyDefs) -> Result<(), Status> {
         let max = quorate_core::caps::LIMITS_PER_CHECK;
         if report.policies.is_empty() || report.policies.len() > max {
             let named = report.policies.len();
@@ -50,14 +49,14 @@ impl Reports {
             let (length, max) = (report.note.len(), caps::REPORT_NOTE_BYTES);
             return Err(Status::invalid_argument(format!("the report's note has {length} bytes; the limit is {max}")));
         }
-        let is_known = |name: &String| in_force.policies.iter().any(|policy| policy.name == *name);
+        let is_known = |name: &String| in_force.iter().any(|policy| policy.name == *name);
         if let Some(unknown) = report.policies.iter().find(|name| !is_known(name)) {
             let shown: String = unknown.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
             return Err(Status::not_found(format!("no policy is named {shown:?}; the report was not counted")));
         }
         let mut state = locked(&self.0);
-        if state.version != in_force.version {
-            state.version = in_force.version;
+        if state.version != in_force.version() {
+            state.version = in_force.version();
             state.counts.retain(|name, _| is_known(name));
         }
         for name in &report.policies {
@@ -114,7 +113,7 @@ fn without_key(note: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Micros, Policy};
+    use quorate_core::{AlgorithmDef, Micros, PolicyDef};
 
     use super::*;
 
@@ -129,10 +128,10 @@ mod tests {
         assert_eq!(notes.map(without_key), [r#"case "1""#, "", "", "no key"]);
     }
 
-    fn in_force(version: u64, names: &[&str]) -> PolicySet {
-        let window = Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) };
-        let policies = names.iter().map(|name| Policy::new(*name, window)).collect();
-        PolicySet { version: PolicyVersion(version), policies }
+    fn in_force(version: u64, names: &[&str]) -> PolicyDefs {
+        let window = AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) };
+        let policies = names.iter().map(|name| PolicyDef::new(*name, window.clone()));
+        PolicyDefs::new(PolicyVersion(version), policies)
     }
 
     #[tokio::test]

@@ -65,9 +65,8 @@ impl Proposer for InstantShard {
         self.state.lock().unwrap().0.stamp()
     }
 
-    #[allow(deprecated, reason = "the trait requires this released method")]
-    fn policies(&self) -> Arc<PolicySet> {
-        Arc::clone(self.state.lock().unwrap().0.policies())
+    fn policy_defs(&self) -> PolicyDefs {
+        self.state.lock().unwrap().0.policy_defs().clone()
     }
 
     fn bounds(&self) -> Bounds {
@@ -130,7 +129,7 @@ async fn harness_at(version: ShardVersion) -> Harness {
     let queue = QueueCaps { commands: 4096, bytes: 1 << 20 };
     let (sequencer, _) = Sequencer::spawn(shard.clone(), cluster, follow, Bounds::default(), queue);
     let ingress = Arc::new(Ingress::new(clock));
-    ingress.add_shard(ShardHandle { sequencer, arc, policies: Box::new(move || shard.policies()) });
+    ingress.add_shard(ShardHandle { sequencer, arc });
     ingress.set_view(ClusterView {
         epoch: Epoch(6),
         ring_secret: SECRET,

@@ -88,7 +88,7 @@ pub(super) async fn node() -> TestServer {
     let (clients, topology_seen) = watch::channel(None);
     let health = Health::default();
     health.set_serving(false).await;
-    let checks = Checks::new(Arc::clone(&ingress), address.clone(), Arc::default(), topology_seen.clone());
+    let checks = Checks::new(Arc::clone(&ingress), Arc::default(), topology_seen.clone());
     let routes = routes(
         checks,
         Topology::new(topology_seen, Subscribers::default()),

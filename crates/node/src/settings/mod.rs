@@ -38,17 +38,15 @@ pub struct Config {
     pub security: SecuritySettings,
     /// The settings for forming and rejoining a cluster without an operator.
     pub forming: FormingSettings,
-    /// Whether the cluster splits shards by itself while this node leads its control group. If `None`, it does so
-    /// unless it was created below cluster version 4.
-    pub auto_split: Option<bool>,
-    /// Whether the leaders stay spread whatever the load, while this node leads the control group. If `None`, they do if
-    /// the cluster was created below cluster version 5.
-    pub spread_leaders: Option<bool>,
+    /// Whether the cluster splits shards by itself while this node leads its control group.
+    pub auto_split: bool,
+    /// Whether the leaders stay spread whatever the load, while this node leads the control group.
+    pub spread_leaders: bool,
     /// The zone whose nodes lead the shards while they are fit to.
     pub leader_zone: Option<String>,
     /// The downtime after which a node's replicas are rebuilt elsewhere while this node leads the control group. Zero
-    /// means never. If `None`, it is 10 minutes, unless the cluster was created below cluster version 5.
-    pub repair_after: Option<Duration>,
+    /// means never.
+    pub repair_after: Duration,
     /// The address that serves the HTTP API, or `None` if it is off.
     pub http: Option<SocketAddr>,
     /// Whether the sampled log of denials includes the key.
@@ -64,10 +62,10 @@ impl From<Settings> for Config {
             settings,
             security: SecuritySettings::default(),
             forming: FormingSettings::default(),
-            auto_split: None,
-            spread_leaders: None,
+            auto_split: true,
+            spread_leaders: false,
             leader_zone: None,
-            repair_after: None,
+            repair_after: crate::caps::REPAIR_DELAY,
             http: None,
             log_denied_keys: false,
             given: Vec::new(),

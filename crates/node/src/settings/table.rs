@@ -121,19 +121,17 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "auto_split",
         kind: Kind::Bool,
-        default: "",
-        meaning: "Split shards when nodes join, and before a shard reaches its fixed limits. Defaults to true in a new \
-            cluster; an upgraded one keeps its own default. Give every node the same value.",
-        set: |config, value| config.auto_split = Some(value.bool()),
+        default: "true",
+        meaning: "Split shards when nodes join, and before a shard reaches its fixed limits. Give every node the same value.",
+        set: |config, value| config.auto_split = value.bool(),
     },
     Setting {
         name: "spread_leaders",
         kind: Kind::Bool,
-        default: "",
+        default: "false",
         meaning: "Keep the shards' leaders spread over the nodes. If false, and every node holds every shard, one node leads \
-            them all until it is saturated and spreading proves better. Defaults to false in a new cluster; an upgraded one \
-            keeps its own default. Give every node the same value.",
-        set: |config, value| config.spread_leaders = Some(value.bool()),
+            them all until it is saturated and spreading proves better. Give every node the same value.",
+        set: |config, value| config.spread_leaders = value.bool(),
     },
     Setting {
         name: "leader_zone",
@@ -146,11 +144,11 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "repair_after_ms",
         kind: Kind::Whole(0, 2_592_000_000),
-        default: "",
+        default: "600000",
         meaning: "Rebuild the replicas of a node on other nodes once it has been down for this many milliseconds; 0 turns \
-            that off. Defaults to 600000 in a new cluster; an upgraded one keeps its own default. Give every node \
+            that off. Give every node \
             the same value.",
-        set: |config, value| config.repair_after = Some(Duration::from_millis(value.whole())),
+        set: |config, value| config.repair_after = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "rejoin",

@@ -9,7 +9,6 @@
 //! Invariants: while the stream to a node stays up, calls reach that node's handler in the order of the
 //! [`Transport::call`] invocations. If the stream breaks, every call on it fails. The transport never retries a call.
 
-mod compat;
 mod directory;
 pub(crate) mod relay;
 pub mod tonic;
@@ -26,7 +25,6 @@ use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-pub use self::compat::*;
 pub use self::tonic::{Probe, TlsJoinTransport, TonicJoinTransport, TonicPeers};
 pub use directory::Directory;
 

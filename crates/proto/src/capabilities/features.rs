@@ -1,8 +1,9 @@
-//! The table of everything that a policy can use beyond release 0.1.0.
+//! The table of everything that a policy can use beyond its basic fields, and how each option travels.
 
-use quorate_core::caps;
+use quorate_core::{PolicyDef, caps};
 
-use crate::convert::options::{plain_algorithm, remove_option, wire_options};
+use crate::convert::Malformed;
+use crate::convert::options::{OptionValue, plain_algorithm, remove_option, wire_options};
 use crate::v1;
 use crate::v1::policy::Algorithm;
 
@@ -13,7 +14,7 @@ use crate::v1::policy::Algorithm;
 pub const CURRENT: &str = "stand-ins,escrow,lease,untracked,calendar,block_for,caller_limit,concurrency,record_usage,plans,anchor,quarter,\
      caller_escrow,first_use,caller_window,final_after,log_window,credits,keep_usage";
 
-/// An algorithm, field or enum value of a policy that release 0.1.0 does not have.
+/// An algorithm, field or enum value of a policy that a caller reads only if it has a capability.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Feature {
@@ -27,11 +28,31 @@ pub struct Feature {
     pub(super) needs_placeholder: bool,
     used_by: fn(&v1::Policy) -> bool,
     pub(super) remove: fn(&mut v1::Policy),
+    /// The conversions of an option that is one field. For any other feature, they do nothing.
+    pub(crate) to_wire: fn(&PolicyDef, &mut v1::AlgorithmWithOptions),
+    pub(crate) from_wire: fn(&v1::AlgorithmWithOptions, &mut PolicyDef) -> Result<(), Malformed>,
+}
+
+/// Expands to the [`Feature::option`] of a field of [`PolicyDef`], which travels as `$wire`.
+macro_rules! field {
+    ($field:ident as $wire:ident, since $version:literal) => {
+        Feature {
+            to_wire: |policy, wire| wire.$wire = policy.$field.to_wire(),
+            from_wire: |wire, policy| {
+                OptionValue::from_wire(concat!("with_options.", stringify!($wire)), wire.$wire).map(|it| policy.$field = it)
+            },
+            ..Feature::option(
+                stringify!($field),
+                $version,
+                |policy| wire_options(policy).is_some_and(|it| it.$wire != v1::AlgorithmWithOptions::default().$wire),
+                |policy| remove_option(policy, |options| options.$wire = Default::default()),
+            )
+        }
+    };
 }
 
 /// The features that a caller may lack. The `unknown` rows let a client survive a policy that is newer than itself.
 pub const FEATURES: &[Feature] = &[
-    // Release 0.2.0 knows both options, but rejects them together.
     Feature {
         name: "escrow together with caller_limit",
         ..Feature::option(
@@ -41,7 +62,6 @@ pub const FEATURES: &[Feature] = &[
             |policy| remove_option(policy, |options| options.escrow = None),
         )
     },
-    // Release 0.3.0 knows the option, but rejects it for this algorithm.
     Feature {
         name: "caller_window in a sliding_log",
         ..Feature::option(
@@ -54,48 +74,22 @@ pub const FEATURES: &[Feature] = &[
             |policy| remove_option(policy, |options| options.caller_window = false),
         )
     },
-    Feature::option(
-        "escrow",
-        3,
-        |policy| wire_options(policy).is_some_and(|options| options.escrow.is_some()),
-        |policy| remove_option(policy, |options| options.escrow = None),
-    ),
-    Feature::option(
-        "lease",
-        3,
-        |policy| wire_options(policy).is_some_and(|options| options.lease.is_some()),
-        |policy| remove_option(policy, |options| options.lease = None),
-    ),
-    Feature::option(
+    field!(escrow as escrow, since 3),
+    field!(lease as lease, since 3),
+    Feature {
+        to_wire: |policy, wire| wire.untracked = !policy.track_keys,
+        from_wire: |wire, policy| { policy.track_keys = !wire.untracked; Ok(()) },
+        ..Feature::option(
         "untracked",
         3,
         |policy| wire_options(policy).is_some_and(|options| options.untracked),
         |policy| remove_option(policy, |options| options.untracked = false),
-    ),
-    Feature::option(
-        "credits",
-        6,
-        |policy| wire_options(policy).is_some_and(|options| options.credits),
-        |policy| remove_option(policy, |options| options.credits = false),
-    ),
-    Feature::option(
-        "keep_usage",
-        6,
-        |policy| wire_options(policy).is_some_and(|options| options.keep_usage_us != 0),
-        |policy| remove_option(policy, |options| options.keep_usage_us = 0),
-    ),
-    Feature::option(
-        "final_after",
-        5,
-        |policy| wire_options(policy).is_some_and(|options| options.final_after_us != 0),
-        |policy| remove_option(policy, |options| options.final_after_us = 0),
-    ),
-    Feature::option(
-        "record_usage",
-        4,
-        |policy| wire_options(policy).is_some_and(|options| options.record_usage),
-        |policy| remove_option(policy, |options| options.record_usage = false),
-    ),
+    )
+    },
+    field!(credits as credits, since 6),
+    field!(keep_usage as keep_usage_us, since 6),
+    field!(final_after as final_after_us, since 5),
+    field!(record_usage as record_usage, since 4),
     // Like overrides, plans concern only the leader.
     Feature::option(
         "plans",
@@ -129,27 +123,10 @@ pub const FEATURES: &[Feature] = &[
         |policy| wire_options(policy).is_some_and(|options| options.first_use),
         allow_nothing_per_window,
     ),
-    Feature::option(
-        "caller_window",
-        4,
-        |policy| wire_options(policy).is_some_and(|options| options.caller_window),
-        |policy| remove_option(policy, |options| options.caller_window = false),
-    ),
-    Feature::new(
-        "block_for",
-        "block_for",
-        3,
-        |policy| wire_options(policy).is_some_and(|options| options.block_for_us != 0),
-        allow_nothing_per_window,
-    ),
+    field!(caller_window as caller_window, since 4),
+    Feature { needs_placeholder: true, remove: allow_nothing_per_window, ..field!(block_for as block_for_us, since 3) },
     // A caller that cannot supply a limit is held to the policy's.
-    Feature::new(
-        "caller_limit",
-        "caller_limit",
-        3,
-        |policy| wire_options(policy).is_some_and(|options| options.caller_limit),
-        |policy| remove_option(policy, |options| options.caller_limit = false),
-    ),
+    Feature { needs_placeholder: true, ..field!(caller_limit as caller_limit, since 3) },
     // A plain sliding log is a concurrency limit whose permits are never released.
     Feature::new(
         "concurrency",
@@ -186,7 +163,7 @@ impl Feature {
         used_by: fn(&v1::Policy) -> bool,
         remove: fn(&mut v1::Policy),
     ) -> Feature {
-        Feature { name, capability: Some(capability), cluster_version, needs_placeholder: true, used_by, remove }
+        Feature { name, capability: Some(capability), cluster_version, ..Feature::unknown(name, used_by, remove) }
     }
 
     /// Describes a feature that leaves the limit as it is. A caller that lacks the capability
@@ -201,7 +178,7 @@ impl Feature {
     }
 
     const fn unknown(name: &'static str, used_by: fn(&v1::Policy) -> bool, remove: fn(&mut v1::Policy)) -> Feature {
-        Feature { name, capability: None, cluster_version: u32::MAX, needs_placeholder: true, used_by, remove }
+        Feature { name, capability: None, cluster_version: u32::MAX, needs_placeholder: true, used_by, remove, to_wire: |_, _| (), from_wire: |_, _| Ok(()) }
     }
 
     /// Returns whether `policy` uses this feature.

@@ -1,14 +1,12 @@
 //! Capabilities: the protocol additions that a caller understands, and the view of the policies that follows from them.
 //!
-//! A caller lists its capabilities in the request metadata [`HEADER`]. A caller that lists none is release 0.1.0, which
-//! rejects a whole policy set if it cannot read one policy. So a policy that uses a [`Feature`] which the caller lacks
-//! is replaced by a *placeholder policy*: it has the same ID and name, uses only what 0.1.0 knows, and never allows more than the
-//! real policy. The shard's leader still decides every check by the real policy. An option such as `escrow` does not
-//! change the limit, so it is only left out.
+//! A caller lists its capabilities in the request metadata [`HEADER`]. A policy that uses a [`Feature`] which the caller
+//! lacks is replaced by a *placeholder policy*: it has the same ID and name, uses only basic fields, and never allows more
+//! than the real policy. The shard's leader still decides every check by the real policy. An option such as `escrow` does
+//! not change the limit, so it is only left out.
 //!
 //! To add an algorithm, a field or an enum value to [`v1::Policy`], add a row to [`FEATURES`] and its capability to
-//! [`CURRENT`]. A node of 0.1.0 drops unknown fields, so put a new field into [`v1::AlgorithmWithOptions`], and a
-//! new algorithm into the `algorithm` oneof. That node refuses both.
+//! [`CURRENT`].
 
 mod features;
 #[cfg(test)]
@@ -75,7 +73,7 @@ impl Capabilities {
         Capabilities { names: CURRENT.split(',').collect(), features: FEATURES }
     }
 
-    /// Returns whether the caller announces no capability, as release 0.1.0 does.
+    /// Returns whether the caller announces no capability.
     pub fn is_empty(&self) -> bool {
         self.names.is_empty()
     }

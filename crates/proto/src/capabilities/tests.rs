@@ -125,20 +125,6 @@ fn caller_gets_the_real_policy_with_the_options_that_it_knows() {
 }
 
 #[test]
-fn released_node_finds_no_algorithm_in_a_policy_with_options() {
-    /// The fields that release 0.1.0 has for a fixed window.
-    #[derive(prost::Message)]
-    struct Released {
-        #[prost(message, tag = "3")]
-        fixed_window: Option<v1::Window>,
-    }
-    let has_algorithm =
-        |policy| Released::decode(&*def_to_wire(&policy).encode_to_vec()).unwrap().fixed_window.is_some();
-    assert!(has_algorithm(with_options(None, None)));
-    assert!(!has_algorithm(with_options(Some(Portion::Units(1)), None)));
-}
-
-#[test]
 fn options_without_an_algorithm_or_amount_are_malformed() {
     let Some(v1::policy::Algorithm::WithOptions(valid)) =
         def_to_wire(&with_options(Some(Portion::Units(1)), None)).algorithm
@@ -293,36 +279,4 @@ fn answers_use_only_the_codes_kinds_and_marks_of_the_release() {
     }
     kinds.dedup();
     assert_eq!((kinds, codes), (vec![3, 4, 5, 6], vec![2, 3, 1, 4, 11, 12, 13, 1, 1]));
-}
-
-/// Tests of the released conversions of policies.
-#[allow(deprecated, reason = "these tests are about the released API")]
-mod compat {
-    use quorate_core::{PolicyDefs, PolicySpec, PolicyVersion};
-
-    use super::*;
-    use crate::convert::{catalog_from_wire, catalog_to_wire, defs_to_wire, spec_from_wire, spec_to_wire};
-    use crate::convert::{policy_from_wire, policy_set_from_wire, policy_set_to_wire, policy_to_wire};
-
-    #[test]
-    fn released_types_have_the_same_messages() {
-        let (plain, escrowed) = (with_options(None, None), with_options(Some(Portion::Units(1)), None));
-        for policy in [&plain, &escrowed, &monthly("Europe/Paris")] {
-            let (spec, wire) = (PolicySpec::from(policy), def_to_wire(policy));
-            assert_eq!((spec_to_wire(&spec), spec_from_wire(&wire)), (wire, Ok(spec)));
-            let set = PolicyDefs::new(PolicyVersion(3), [policy.clone()]);
-            let wire = defs_to_wire(&set);
-            assert_eq!((catalog_to_wire(set.stored()), catalog_from_wire(&wire)), (wire, Ok(set.stored().clone())));
-        }
-        let policy = PolicySpec::from(&plain).policy;
-        assert_eq!((policy_to_wire(&policy), policy_from_wire(&local(1))), (local(1), Ok(policy)));
-        let set = v1::PolicySet { version: 3, policies: vec![local(1), local(2)] };
-        assert_eq!(policy_set_to_wire(&policy_set_from_wire(&set).unwrap()), set);
-    }
-
-    #[test]
-    fn plain_policy_refuses_options() {
-        let real = def_to_wire(&with_options(Some(Portion::Ppm(20_000)), Some(Portion::Units(3))));
-        assert_eq!(policy_from_wire(&real).unwrap_err().field, "with_options");
-    }
 }

@@ -201,7 +201,7 @@ impl FramePacker {
             ) => {
                 reserve.limits.iter_mut().zip(options).for_each(|(limit, options)| limit.add_options(*options));
                 let reserve = std::mem::take(reserve);
-                last.operation = Some(match reserve.limits.iter().any(v1::Limit::needs_version_5) {
+                last.operation = Some(match reserve.limits.iter().any(v1::Limit::has_floor_or_fixed) {
                     true => Operation::ReserveWithOptions(reserve),
                     false => Operation::ReserveWithLimits(reserve),
                 });

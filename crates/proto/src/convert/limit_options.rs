@@ -166,7 +166,7 @@ impl v1::Limit {
         self.fixed |= is_fixed;
     }
 
-    pub(super) fn needs_version_5(&self) -> bool {
+    pub(super) fn has_floor_or_fixed(&self) -> bool {
         self.leave_units > 0 || self.leave_ppm > 0 || self.fixed
     }
 }

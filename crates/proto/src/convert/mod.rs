@@ -43,22 +43,14 @@ pub use control::stored_cluster_version;
 pub use frame::{ChargeRef, FrameHead, FramePacker, LimitRef, checks};
 pub use key_report::key_report_to_wire;
 pub use kinds::{CommandKind, FrameCommand, frame_commands, operation_kind};
-#[allow(deprecated)]
-pub use options::{catalog_from_wire, catalog_to_wire, spec_from_wire, spec_to_wire};
-pub use options::{def_from_wire, def_to_wire, defs_from_wire, defs_to_wire};
 pub use overrides::{assignment_from_wire, assignment_to_wire, numbers_from_wire, numbers_to_wire};
 pub use overrides::{override_from_wire, override_to_wire};
-#[allow(deprecated)]
-pub use policy::{policy_from_wire, policy_set_from_wire, policy_set_to_wire, policy_to_wire};
+pub use policy::{def_from_wire, def_to_wire, defs_from_wire, defs_to_wire};
 pub use preview::preview_to_wire;
 pub use subscriptions::{plan_change_from_wire, plan_change_to_wire};
 pub use subscriptions::{scheduled_from_wire, subscription_from_wire, subscription_to_wire};
 pub use unpack::{UnpackError, unpack_commands, unpack_head};
 pub use usage::selects_usage;
-
-#[allow(deprecated)]
-#[doc(hidden)]
-pub use crate::compat::{Unpacked, unpack_frame, unpack_items};
 
 /// An invalid message: the field, the index within it, and what was expected. Resending the same message fails again.
 ///

@@ -1,6 +1,6 @@
 //! Tests of the frame operations that need shard version 3.
 
-use quorate_core::{
+use quorate_core::{LimitOptions, CheckKind, 
     Charge, Check, Cost, Fingerprint, Index, Limit, Micros, PolicyId, Receipt, ShardCommand, ShardId, caps,
 };
 
@@ -53,24 +53,14 @@ fn operations_round_trip_beside_commands() {
         (0, ShardCommand::Check(check(&[1], false))),
         (
             1,
-            ShardCommand::CheckWithLimits {
-                check: check(&[2, 3], true),
-                limits: vec![None, Some(0)],
-                ttl: None,
-                windows: Vec::new(),
-            },
+            ShardCommand::from_check(check(&[2, 3], true), quorate_core::CheckKind::Check, &[quorate_core::LimitOptions { limit: None, ..Default::default() }, quorate_core::LimitOptions { limit: Some(0), ..Default::default() }]),
         ),
         (2, ShardCommand::Check(check(&[1], false))),
         (
             3,
-            ShardCommand::CheckWithLimits {
-                check: check(&[4], false),
-                limits: vec![Some(8)],
-                ttl: Some(TTL),
-                windows: Vec::new(),
-            },
+            ShardCommand::from_check(check(&[4], false), quorate_core::CheckKind::Reserve(TTL), &[quorate_core::LimitOptions { limit: Some(8), ..Default::default() }]),
         ),
-        (4, ShardCommand::Lease { check: check(&[5], false), ttl: TTL }),
+        (4, ShardCommand::lease(check(&[5], false), TTL)),
         (5, ShardCommand::Renew { receipt: receipt().position(), charges }),
         (6, ShardCommand::ResetAndCount { policy: PolicyId(1), key: KEY }),
         (7, ShardCommand::Adjust { policy: PolicyId(7), key: KEY, units: -3, window: None }),
@@ -115,40 +105,6 @@ fn callers_limit_travels_only_where_a_released_node_rejects_it() {
     }
 }
 
-/// Tests of the released functions, which return commands and operations apart.
-#[allow(deprecated, reason = "these tests are about the released API")]
-mod compat {
-    use quorate_core::Command;
-
-    use super::*;
-
-    #[test]
-    fn operations_are_listed_apart_from_commands() {
-        let Unpacked { commands, operations } = unpack_items(&mixed(), |_, _| Ok::<_, ()>(KEY)).unwrap();
-        assert_eq!(commands, [0, 2].map(|place| (place, Command::Check(check(&[1], false)))));
-        let mut expected = unpack(&mixed()).unwrap();
-        expected.retain(|(place, _)| ![0, 2].contains(place));
-        assert_eq!(operations.into_iter().map(|(place, it)| (place, it.into())).collect::<Vec<_>>(), expected);
-    }
-
-    #[test]
-    fn only_leases_and_resets_have_a_plain_form() {
-        let plain = |frame: &v1::Frame| unpack_frame(frame, |_, _| Ok::<_, ()>(KEY));
-        let frame = frame(|packer| {
-            packer.lease(0, &limits(&[1]), TTL);
-            packer.check(1, &limits(&[1]), false, None);
-            packer.reset_and_report(2, PolicyId(1), b"k");
-        });
-        let expected = vec![
-            (0, Command::Reserve { check: check(&[1], false), ttl: TTL }),
-            (1, Command::Check(check(&[1], false))),
-            (2, Command::Reset { policy: PolicyId(1), key: KEY }),
-        ];
-        assert_eq!(plain(&frame), Ok(expected));
-        assert!(plain(&mixed()).is_err());
-    }
-}
-
 #[test]
 fn windows_reach_only_the_command_that_they_follow() {
     let (mut packer, second) = (FramePacker::default(), Some(Micros(1_000_000)));
@@ -161,11 +117,9 @@ fn windows_reach_only_the_command_that_they_follow() {
     packer.supply_windows([second].into_iter());
     packer.adjust(4, PolicyId(7), b"k", 3);
     packer.supply_windows([second].into_iter());
-    let supplied = |check, windows: Vec<_>, ttl| ShardCommand::CheckWithLimits {
-        check,
-        limits: vec![None; windows.len()],
-        windows,
-        ttl,
+    let supplied = |check, windows: Vec<_>, ttl: Option<Micros>| {
+        let options = Vec::from_iter(windows.into_iter().map(|window| LimitOptions { window, ..Default::default() }));
+        ShardCommand::from_check(check, ttl.map_or(CheckKind::Check, CheckKind::Reserve), &options)
     };
     let expected = [
         (0, ShardCommand::Check(check(&[1], false))),

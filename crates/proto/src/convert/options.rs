@@ -1,97 +1,18 @@
-//! Conversions for policies and their sets. Decoding checks that each field fits its type, and
-//! [`PolicyDef::validate`] that the values are in range.
+//! Conversions for the options of a policy.
 //!
 //! Options travel inside the `algorithm` oneof, as [`v1::AlgorithmWithOptions`]. A policy without options never uses
-//! that form, so it has the bytes of release 0.1.0.
+//! that form. An option that is one field is converted by its row in [`FEATURES`].
 
-#![allow(deprecated, reason = "the protocol has the stored form of a policy")]
-
-use quorate_core::{Micros, PlanLimit, PolicyCatalog, PolicyDef, PolicyDefs, PolicyOptions, PolicySpec, Portion};
+use quorate_core::{AlgorithmDef, Micros, PlanLimit, PolicyDef, Portion};
 
 use super::Malformed;
 use super::calendar::{calendar_from_wire, calendar_to_wire, time_zone_to_wire};
 use super::overrides::{numbers_from_wire, numbers_to_wire};
-use super::policy::{policy_from_wire, policy_set_from_wire, policy_to_wire};
+use crate::capabilities::FEATURES;
 use crate::v1;
 use crate::v1::algorithm_with_options::Algorithm as Inner;
 use crate::v1::policy::Algorithm as Outer;
 use crate::v1::portion::Amount;
-
-/// Converts a policy to protobuf.
-///
-/// ```
-/// use quorate_core::{AlgorithmDef, Micros, PolicyDef, Portion};
-/// use quorate_proto::convert::{def_from_wire, def_to_wire};
-/// let mut policy = PolicyDef::new("api", AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000) });
-/// policy.escrow = Some(Portion::Units(2));
-/// assert_eq!(def_from_wire(&def_to_wire(&policy)), Ok(policy));
-/// ```
-pub fn def_to_wire(policy: &PolicyDef) -> v1::Policy {
-    spec_to_wire(&policy.into())
-}
-
-/// Converts a policy from protobuf.
-///
-/// # Errors
-/// Fails if a required field is missing, an enum value is unknown, `max_cost` is too large, or the algorithm cannot have
-/// the calendar or the permits that come with it.
-pub fn def_from_wire(policy: &v1::Policy) -> Result<PolicyDef, Malformed> {
-    let spec = spec_from_wire(policy)?;
-    let policy = PolicyDef::from(spec.clone());
-    if PolicySpec::from(&policy) != spec {
-        return Err(Malformed::new(
-            "with_options",
-            spec.validate().err().map(|found| found.to_string()).unwrap_or_default(),
-        ));
-    }
-    Ok(policy)
-}
-
-/// Converts a policy set to protobuf.
-pub fn defs_to_wire(policies: &PolicyDefs) -> v1::PolicySet {
-    catalog_to_wire(policies.stored())
-}
-
-/// Converts a policy set from protobuf. If a policy is malformed, the error's `at` is that policy's index.
-///
-/// # Errors
-/// Fails if a policy is malformed or has ID 0, if an ID or a name is duplicated, or if there are more than
-/// [`caps::POLICIES`](quorate_core::caps::POLICIES) policies.
-pub fn defs_from_wire(set: &v1::PolicySet) -> Result<PolicyDefs, Malformed> {
-    catalog_from_wire(set).map(PolicyDefs::from)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `def_to_wire`")]
-pub fn spec_to_wire(spec: &PolicySpec) -> v1::Policy {
-    with_options(policy_to_wire(&spec.policy), &spec.options)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `def_from_wire`")]
-pub fn spec_from_wire(policy: &v1::Policy) -> Result<PolicySpec, Malformed> {
-    Ok(PolicySpec::new(policy_from_wire(&without_options(policy))?, options_from_wire(policy)?))
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `defs_to_wire`")]
-pub fn catalog_to_wire(catalog: &PolicyCatalog) -> v1::PolicySet {
-    let policies =
-        catalog.policies.iter().map(|policy| with_options(policy_to_wire(policy), catalog.options(policy.id)));
-    v1::PolicySet { version: catalog.version.0, policies: policies.collect() }
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `defs_from_wire`")]
-pub fn catalog_from_wire(set: &v1::PolicySet) -> Result<PolicyCatalog, Malformed> {
-    let plain = v1::PolicySet { version: set.version, policies: set.policies.iter().map(without_options).collect() };
-    let plain = policy_set_from_wire(&plain)?;
-    let options = set.policies.iter().enumerate().map(|(at, policy)| {
-        let options = options_from_wire(policy).map_err(|problem| Malformed { at: Some(at), ..problem })?;
-        Ok((quorate_core::PolicyId(policy.id), options))
-    });
-    Ok(PolicyCatalog::new(plain, options.collect::<Result<Vec<_>, Malformed>>()?))
-}
 
 /// Returns the options of `policy`, if it has the form that carries them.
 pub(crate) fn wire_options(policy: &v1::Policy) -> Option<&v1::AlgorithmWithOptions> {
@@ -122,29 +43,16 @@ pub(crate) fn remove_option(policy: &mut v1::Policy, clear: fn(&mut v1::Algorith
     }
 }
 
-fn without_options(policy: &v1::Policy) -> v1::Policy {
-    v1::Policy { algorithm: plain_algorithm(policy), ..policy.clone() }
-}
-
-fn with_options(policy: v1::Policy, options: &PolicyOptions) -> v1::Policy {
-    let wire = v1::AlgorithmWithOptions {
-        algorithm: None,
-        escrow: portion_to_wire(options.escrow),
-        lease: portion_to_wire(options.lease),
-        calendar: options.calendar.as_ref().map(calendar_to_wire),
-        caller_limit: options.caller_limit,
-        block_for_us: options.block_for.map_or(0, |span| span.0),
-        concurrency: options.concurrency,
-        untracked: options.untracked,
-        record_usage: options.record_usage,
-        final_after_us: options.final_after.map_or(0, |span| span.0),
-        credits: options.credits,
-        keep_usage_us: options.keep_usage.map_or(0, |span| span.0),
-        first_use: options.first_use,
-        caller_window: options.caller_window,
+/// Adds the options of `def` to `policy`, which has its basic fields.
+pub(super) fn with_options(policy: v1::Policy, def: &PolicyDef) -> v1::Policy {
+    let mut wire = v1::AlgorithmWithOptions {
+        calendar: def.algorithm.calendar().map(calendar_to_wire),
+        concurrency: def.algorithm.is_concurrency(),
+        first_use: def.algorithm.is_first_use(),
+        ..Default::default()
     };
-    // A node of release 0.1.0 would drop the plans of a plain policy.
-    if wire == v1::AlgorithmWithOptions::default() && options.plans.is_empty() {
+    FEATURES.iter().for_each(|feature| (feature.to_wire)(def, &mut wire));
+    if wire == v1::AlgorithmWithOptions::default() && def.plans.is_empty() {
         return policy;
     }
     let algorithm = policy.algorithm.and_then(|algorithm| match algorithm {
@@ -158,50 +66,90 @@ fn with_options(policy: v1::Policy, options: &PolicyOptions) -> v1::Policy {
     let algorithm = Some(Outer::WithOptions(v1::AlgorithmWithOptions { algorithm, ..wire }));
     let plan =
         |limit: &PlanLimit| v1::PlanLimit { plan: limit.plan.clone(), numbers: Some(numbers_to_wire(&limit.numbers)) };
-    let plans = options.plans.iter().map(plan).collect();
-    v1::Policy { algorithm, time_zone: options.calendar.as_ref().map(time_zone_to_wire), plans, ..policy }
+    let plans = def.plans.iter().map(plan).collect();
+    v1::Policy { algorithm, time_zone: def.algorithm.calendar().map(time_zone_to_wire), plans, ..policy }
 }
 
-fn options_from_wire(policy: &v1::Policy) -> Result<PolicyOptions, Malformed> {
-    let mut options = PolicyOptions::default();
-    if let Some(wire) = wire_options(policy) {
-        options.escrow = portion_from_wire("with_options.escrow", wire.escrow)?;
-        options.lease = portion_from_wire("with_options.lease", wire.lease)?;
-        options.caller_limit = wire.caller_limit;
-        options.block_for = (wire.block_for_us != 0).then_some(Micros(wire.block_for_us));
-        options.concurrency = wire.concurrency;
-        options.untracked = wire.untracked;
-        options.record_usage = wire.record_usage;
-        options.final_after = (wire.final_after_us != 0).then_some(Micros(wire.final_after_us));
-        options.credits = wire.credits;
-        options.keep_usage = (wire.keep_usage_us != 0).then_some(Micros(wire.keep_usage_us));
-        options.first_use = wire.first_use;
-        options.caller_window = wire.caller_window;
-    }
-    options.calendar = calendar_from_wire(policy)?;
+/// Adds the options of `policy` to `def`, which has its basic fields.
+pub(super) fn options_from_wire(policy: &v1::Policy, mut def: PolicyDef) -> Result<PolicyDef, Malformed> {
+    let wire = wire_options(policy).copied().unwrap_or_default();
+    FEATURES.iter().try_for_each(|feature| (feature.from_wire)(&wire, &mut def))?;
+    def.algorithm = match (def.algorithm, calendar_from_wire(policy)?, wire.first_use, wire.concurrency) {
+        (algorithm, None, false, false) => algorithm,
+        (AlgorithmDef::FixedWindow { limit, window }, Some(calendar), false, false) => {
+            AlgorithmDef::CalendarWindow { limit, calendar, nominal_window: window }
+        }
+        (AlgorithmDef::FixedWindow { limit, window }, None, true, false) => {
+            AlgorithmDef::FirstUseWindow { limit, window }
+        }
+        (AlgorithmDef::SlidingLog { limit, window }, None, false, true) => {
+            AlgorithmDef::Concurrency { limit, ttl: window }
+        }
+        (algorithm, ..) => {
+            let rule = "a fixed_window can have either a calendar or first_use, and only a sliding_log concurrency";
+            return Err(Malformed::new("with_options", format!("do not suit a {}; {rule}", algorithm.name())));
+        }
+    };
     for limit in &policy.plans {
-        options.plans.push(PlanLimit::new(&limit.plan, numbers_from_wire(limit.numbers.unwrap_or_default())?));
+        def.plans.push(PlanLimit::new(&limit.plan, numbers_from_wire(limit.numbers.unwrap_or_default())?));
     }
-    options.plans.sort_by(|one, other| one.plan.cmp(&other.plan));
-    Ok(options)
+    def.plans.sort_by(|one, other| one.plan.cmp(&other.plan));
+    Ok(def)
 }
 
-fn portion_to_wire(portion: Option<Portion>) -> Option<v1::Portion> {
-    let amount = match portion.filter(|portion| !portion.is_zero())? {
-        Portion::Units(units) => Some(Amount::Units(units)),
-        Portion::Ppm(ppm) => Some(Amount::Ppm(ppm)),
-        // The receiver rejects a portion without an amount.
-        _ => None,
-    };
-    Some(v1::Portion { amount })
+/// The type of an option in [`PolicyDef`], with its type in [`v1::AlgorithmWithOptions`]. There, the default means unset.
+pub(crate) trait OptionValue: Sized {
+    type Wire;
+
+    fn to_wire(self) -> Self::Wire;
+
+    fn from_wire(field: &'static str, wire: Self::Wire) -> Result<Self, Malformed>;
 }
 
-fn portion_from_wire(field: &'static str, portion: Option<v1::Portion>) -> Result<Option<Portion>, Malformed> {
-    let Some(portion) = portion else { return Ok(None) };
-    let portion = match portion.amount {
-        Some(Amount::Units(units)) => Portion::Units(units),
-        Some(Amount::Ppm(ppm)) => Portion::Ppm(ppm),
-        None => return Err(Malformed::new(field, "has no amount; set units or ppm")),
-    };
-    Ok((!portion.is_zero()).then_some(portion))
+impl OptionValue for bool {
+    type Wire = bool;
+
+    fn to_wire(self) -> bool {
+        self
+    }
+
+    fn from_wire(_: &'static str, wire: bool) -> Result<bool, Malformed> {
+        Ok(wire)
+    }
+}
+
+impl OptionValue for Option<Micros> {
+    type Wire = i64;
+
+    fn to_wire(self) -> i64 {
+        self.map_or(0, |duration| duration.0)
+    }
+
+    fn from_wire(_: &'static str, wire: i64) -> Result<Self, Malformed> {
+        Ok((wire != 0).then_some(Micros(wire)))
+    }
+}
+
+impl OptionValue for Option<Portion> {
+    type Wire = Option<v1::Portion>;
+
+    fn to_wire(self) -> Option<v1::Portion> {
+        let amount = match self.filter(|portion| !portion.is_zero())? {
+            Portion::Units(units) => Some(Amount::Units(units)),
+            Portion::Ppm(ppm) => Some(Amount::Ppm(ppm)),
+            // The receiver rejects a portion without an amount.
+            _ => None,
+        };
+        Some(v1::Portion { amount })
+    }
+
+    fn from_wire(field: &'static str, wire: Option<v1::Portion>) -> Result<Self, Malformed> {
+        let Some(wire) = wire else { return Ok(None) };
+        let portion = match wire.amount {
+            Some(Amount::Units(units)) => Portion::Units(units),
+            Some(Amount::Ppm(ppm)) => Portion::Ppm(ppm),
+            None => return Err(Malformed::new(field, "has no amount; set units or ppm")),
+        };
+        Ok((!portion.is_zero()).then_some(portion))
+    }
 }

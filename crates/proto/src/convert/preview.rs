@@ -16,9 +16,9 @@ const UNUSED_ANCHOR: &str = "the anchor can have no effect, because the plan nam
 /// Returns the result that `command` would have in `shard` at `now`, and whether the shard would store anything.
 #[doc(hidden)]
 pub fn preview_to_wire(shard: &Shard, now: Stamp, command: &Assign) -> Result<(v1::PlanChangeResult, bool), Refusal> {
-    let before = shard.subscription(now, command);
+    let before = shard.billing().subscription(now, command);
     let previous = Some(subscription_to_wire(&before));
-    let (preview, warning) = shard.preview_with_warning(now, command);
+    let (preview, warning) = shard.billing().preview_with_warning(now, command);
     let mut warnings = Vec::from_iter(warning.map(order_warning));
     match preview {
         Ok(preview) if adds_unused_anchor(shard.policy_defs(), command, &before, &preview.after) => {

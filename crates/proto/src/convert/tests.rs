@@ -98,7 +98,7 @@ fn pack_one(packer: &mut FramePacker, place: u32, command: &TestCommand) -> Shar
             let refs: Vec<_> = limits.iter().map(limit_ref).collect();
             packer.reserve(place, &refs, Micros(*ttl));
             let limits = limits.iter().map(core_limit).collect();
-            ShardCommand::Reserve { check: Check { limits, ..Check::default() }, ttl: Micros(*ttl) }
+            ShardCommand::reserve(Check { limits, ..Check::default() }, Micros(*ttl))
         }
         TestCommand::Settle(receipt, ttl, settled) => {
             let cost = |units: &u64| Cost::new(*units).unwrap();

@@ -250,7 +250,7 @@ fn unpack_operation<E>(
             ShardCommand::Renew { receipt, charges: unpack_charges(&renew.charges, hash)?.into_vec() }
         }
         Some(Wire::Reserve(reserve)) => unpack_reserve(reserve, false, hash)?,
-        Some(Wire::ReserveWithLimits(reserve)) if reserve.limits.iter().any(v1::Limit::needs_version_5) => {
+        Some(Wire::ReserveWithLimits(reserve)) if reserve.limits.iter().any(v1::Limit::has_floor_or_fixed) => {
             let problem = "a floor or a fixed part is allowed only in `reserve_with_options`";
             return Err(Malformed::new("limits", problem).into());
         }

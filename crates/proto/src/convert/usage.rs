@@ -22,7 +22,7 @@ pub fn selects_usage(
         if !policy.credits || window.has_ended || window.is_closing {
             return 0;
         }
-        let status = shard.key_status(now, policy.id, fingerprint(&window.key));
+        let status = shard.inspect().key_status(now, policy.id, fingerprint(&window.key));
         let balance = status.and_then(|status| status.credits).unwrap_or(0);
         window.from_credits.saturating_add(balance.max(0).unsigned_abs())
     };

@@ -32,8 +32,7 @@ pub struct Policy {
     /// The time zone of `with_options.calendar`. If absent: UTC.
     #[prost(message, optional, tag = "16")]
     pub time_zone: ::core::option::Option<TimeZone>,
-    /// The numbers of the plans that name this policy, in the order of the plans' names. They need cluster version 4, and
-    /// the capability `plans`.
+    /// The numbers of the plans that name this policy, in the order of the plans' names. They need the capability `plans`.
     #[prost(message, repeated, tag = "17")]
     pub plans: ::prost::alloc::vec::Vec<PlanLimit>,
     /// The algorithm and its parameters. Required.
@@ -96,14 +95,13 @@ pub struct OverrideNumbers {
     /// Treats the policy as disabled for the key. No other field but `anchor` may be set.
     #[prost(bool, tag = "7")]
     pub unlimited: bool,
-    /// For a calendar. It needs cluster version 4.
+    /// For a calendar.
     #[prost(message, optional, tag = "8")]
     pub anchor: ::core::option::Option<Anchor>,
 }
-/// An algorithm with settings that need cluster version 3 or 4. Each setting has a capability of the same name. A caller
-/// that does not list it in `quorate-capabilities` receives the policy without that setting, or a placeholder policy if
-/// the setting changes the limit, and cannot replace the policy. If no setting is left, the caller receives the plain
-/// algorithm.
+/// An algorithm with options. Each setting has a capability of the same name. A caller that does not list it in
+/// `quorate-capabilities` receives the policy without that setting, or a placeholder policy if the setting changes the
+/// limit, and cannot replace the policy. If no setting is left, the caller receives the plain algorithm.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AlgorithmWithOptions {
     /// The most units of one key that a leader may grant before they are replicated. Not for a leaky bucket.
@@ -117,7 +115,7 @@ pub struct AlgorithmWithOptions {
     #[prost(message, optional, tag = "8")]
     pub calendar: ::core::option::Option<Calendar>,
     /// Allows a caller-supplied limit. Only for the three windows. Together with `escrow`, which must then be a fraction,
-    /// it needs a `fixed_window`, cluster version 4 and the capability `caller_escrow`.
+    /// it needs a `fixed_window` and the capability `caller_escrow`.
     #[prost(bool, tag = "9")]
     pub caller_limit: bool,
     /// How long a key is blocked after a denial, or 0 for not at all. Not for a leaky bucket.
@@ -129,26 +127,23 @@ pub struct AlgorithmWithOptions {
     /// Keeps the policy's keys out of `Keys.Top`, and their denials out of `Keys.Explain`.
     #[prost(bool, tag = "12")]
     pub untracked: bool,
-    /// Keeps each key's text and the totals of its ended windows, for `Plans.UsageList`. Only for a `fixed_window`. It needs
-    /// cluster version 4.
+    /// Keeps each key's text and the totals of its ended windows, for `Plans.UsageList`. Only for a `fixed_window`.
     #[prost(bool, tag = "13")]
     pub record_usage: bool,
-    /// Makes each window of a `fixed_window` start at the key's first use. It needs cluster version 4.
+    /// Makes each window of a `fixed_window` start at the key's first use.
     #[prost(bool, tag = "14")]
     pub first_use: bool,
-    /// Allows a caller-supplied window, up to the policy's. Only with `first_use`, or for a `sliding_log`,
-    /// which needs cluster version 5 and the capability `log_window`.
+    /// Allows a caller-supplied window, up to the policy's. Only with `first_use`, or for a `sliding_log`, which needs the
+    /// capability `log_window`.
     #[prost(bool, tag = "15")]
     pub caller_window: bool,
-    /// The time after its end for which a recorded window can still be corrected: at most a day. Only with `record_usage`. It
-    /// needs cluster version 5.
+    /// The time after its end for which a recorded window can still be corrected: at most a day. Only with `record_usage`.
     #[prost(int64, tag = "16")]
     pub final_after_us: i64,
-    /// If true, keys may hold prepaid units. Only with `record_usage`. It needs cluster version 6.
+    /// If true, keys may hold prepaid units. Only with `record_usage`.
     #[prost(bool, tag = "17")]
     pub credits: bool,
-    /// The time after their end for which a key keeps its totals: at most 400 days. Only with `record_usage`. It needs cluster
-    /// version 6.
+    /// The time after their end for which a key keeps its totals: at most 400 days. Only with `record_usage`.
     #[prost(int64, tag = "18")]
     pub keep_usage_us: i64,
     /// The algorithm, as in `Policy`. Required.
@@ -180,7 +175,7 @@ pub struct Calendar {
     /// For weeks, the first day: 1 (Monday) to 7. For months, the first day of the month: 1 to 31. If 0: 1.
     #[prost(uint32, tag = "2")]
     pub starts_on: u32,
-    /// If set, it replaces `starts_on`. It needs cluster version 4, and the capability `anchor`.
+    /// If set, it replaces `starts_on`. It needs the capability `anchor`.
     #[prost(message, optional, tag = "3")]
     pub anchor: ::core::option::Option<Anchor>,
 }
@@ -204,7 +199,7 @@ pub mod calendar {
         Week = 2,
         Month = 3,
         Year = 4,
-        /// It needs cluster version 4, and the capability `quarter`.
+        /// It needs the capability `quarter`.
         Quarter = 5,
     }
     impl Period {
@@ -619,11 +614,10 @@ pub struct Frame {
     /// Per check: the number of limits, from 1 to 16. Default: 1.
     #[prost(uint32, repeated, tag = "10")]
     pub limit_counts: ::prost::alloc::vec::Vec<u32>,
-    /// Per check: a bit set of 1 (a peek, which charges nothing), 2 (some of its limits have `caller_limits`), 4 (some have
-    /// `caller_windows_us`), 8 (`leave_units`) and 16 (`leave_ppm`). A node that does not know a column rejects its bit.
-    /// From cluster version 7 on, a peek may also have 128: if it is denied, the check will not be sent, so the node counts it
-    /// among the key's denials.
-    /// Default: 0.
+    /// Per check: a bit set of 1 (a peek, which charges nothing), 2 (some of its limits have `caller_limits`), 4 (some
+    /// have `caller_windows_us`), 8 (`leave_units`) and 16 (`leave_ppm`). A node that does not know a column rejects its
+    /// bit. A peek may also have 128: if it is denied, the check will not be sent, so the node counts it among the key's
+    /// denials. Default: 0.
     #[prost(uint32, repeated, tag = "11")]
     pub flags: ::prost::alloc::vec::Vec<u32>,
     /// Per check: the longest acceptable leaky bucket delay plus one, or 0 for no maximum. Default: 0.
@@ -664,8 +658,8 @@ pub struct Frame {
     /// and `TopologyUpdate.cluster_version` 5.
     #[prost(message, repeated, tag = "21")]
     pub requests: ::prost::alloc::vec::Vec<FrameRequest>,
-    /// True if the client cannot reach the shard's leader. Another replica then passes the frame on if it can, and otherwise
-    /// answers `ERROR_CODE_NOT_LEADER`, as nodes before release 0.5.0 always do.
+    /// True if the client cannot reach the shard's leader. Another replica then passes the frame on if it can, and
+    /// otherwise answers `ERROR_CODE_NOT_LEADER`.
     #[prost(bool, tag = "24")]
     pub relay: bool,
 }
@@ -681,7 +675,7 @@ pub struct RequestId {
     /// True if an earlier attempt may still arrive. A denial is then stored too.
     #[prost(bool, tag = "3")]
     pub retry: bool,
-    /// For a check or a reservation. Without it, the call's grant is never given up. Ignored below cluster version 7.
+    /// For a check or a reservation. Without it, the call's grant is never given up.
     #[prost(message, optional, tag = "4")]
     pub attempt: ::core::option::Option<Attempt>,
 }
@@ -745,7 +739,7 @@ pub mod operation {
         /// Must be sent in a frame without a session.
         #[prost(message, tag = "7")]
         CloseSession(super::CloseSession),
-        /// A reservation in which some limits have a `caller_limit` or a `caller_window_us`. Release 0.1.0 rejects this kind.
+        /// A reservation in which some limits have a `caller_limit` or a `caller_window_us`.
         #[prost(message, tag = "8")]
         ReserveWithLimits(super::Reserve),
         #[prost(message, tag = "9")]
@@ -754,13 +748,13 @@ pub mod operation {
         /// of permits that moved. To release permits, refund them.
         #[prost(message, tag = "10")]
         Renew(super::Refund),
-        /// A reservation whose limits may have any option. This kind and the next need cluster version 5.
+        /// A reservation whose limits may have any option.
         #[prost(message, tag = "11")]
         ReserveWithOptions(super::Reserve),
         #[prost(message, tag = "12")]
         Block(super::Block),
-        /// The refund of a request that was not admitted, because another shard denied it, say. A token bucket also gets back
-        /// what it has refilled since the charge, as far as it would have had room. Needs cluster version 7.
+        /// The refund of a request that was not admitted, because another shard denied it, say. A token bucket also gets
+        /// back what it has refilled since the charge, as far as it would have had room.
         #[prost(message, tag = "13")]
         Rollback(super::Refund),
     }
@@ -828,7 +822,7 @@ pub struct Reserve {
     /// True if the client will spend the units as a lease. The shard refuses that for a key with an override.
     #[prost(bool, tag = "3")]
     pub lease: bool,
-    /// For leaky buckets, the longest acceptable delay in microseconds plus one, or 0 for any. Releases up to 0.5.0 ignore it.
+    /// For leaky buckets, the longest acceptable delay in microseconds plus one, or 0 for any.
     #[prost(uint64, tag = "4")]
     pub max_delay_us: u64,
 }
@@ -882,12 +876,10 @@ pub struct Reset {
     pub policy: u32,
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
-    /// If true, the answer is `PlaceAnswer.undone` instead: 1 if the key had state, otherwise 0. A shard below cluster
-    /// version 3 still answers with `done`.
+    /// If true, the answer is `PlaceAnswer.undone` instead: 1 if the key had state, otherwise 0.
     #[prost(bool, tag = "3")]
     pub report: bool,
-    /// With `report`: if the reset clears a recorded total, the answer is a decision whose only `limit` is that total. A shard
-    /// below cluster version 5 ignores this.
+    /// With `report`: if the reset clears a recorded total, the answer is a decision whose only `limit` is that total.
     #[prost(bool, tag = "4")]
     pub report_total: bool,
 }
@@ -1012,25 +1004,7 @@ pub mod place_answer {
         Error(super::Error),
     }
 }
-/// A check that identifies its policies by name. It is allowed only if all enforced limits allow it; otherwise nothing
-/// is charged.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CheckRequest {
-    /// The limits to check: 1 to 16. Must be empty if `caller_limits` is used.
-    #[prost(message, repeated, tag = "1")]
-    pub limits: ::prost::alloc::vec::Vec<NamedLimit>,
-    /// If true, report the decision without charging anything.
-    #[prost(bool, tag = "2")]
-    pub peek: bool,
-    /// For leaky buckets, the longest acceptable delay. A check that would have to wait longer is denied.
-    #[prost(uint64, optional, tag = "3")]
-    pub max_delay_us: ::core::option::Option<u64>,
-    /// All limits of the check, in place of `limits`, if any has a caller-supplied limit. A node that does not know this
-    /// field sees no limits and rejects the call, instead of checking against the policy's limit.
-    #[prost(message, repeated, tag = "4")]
-    pub caller_limits: ::prost::alloc::vec::Vec<CallerLimit>,
-}
-/// A `NamedLimit` with options.
+/// One policy applied to one key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallerLimit {
     /// The name of the policy.
@@ -1050,7 +1024,7 @@ pub struct CallerLimit {
     #[prost(uint64, optional, tag = "5")]
     pub window_us: ::core::option::Option<u64>,
     /// The floor: the units, and the parts per million of the key's limit or capacity, that the call must leave to others.
-    /// The larger counts. These two and `fixed` are valid only in the service `Requests`, because older nodes ignore them.
+    /// The larger counts. These two and `fixed` are valid only in the service `Requests`.
     #[prost(uint64, tag = "6")]
     pub leave_units: u64,
     #[prost(uint32, tag = "7")]
@@ -1058,19 +1032,6 @@ pub struct CallerLimit {
     /// In a reservation: the limit is charged as by a check, and a settlement leaves it alone.
     #[prost(bool, tag = "8")]
     pub fixed: bool,
-}
-/// One policy applied to one key.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct NamedLimit {
-    /// The name of the policy.
-    #[prost(string, tag = "1")]
-    pub policy: ::prost::alloc::string::String,
-    /// The subject of the limit, such as a user ID or an IP address. At most 1,024 bytes.
-    #[prost(string, tag = "2")]
-    pub key: ::prost::alloc::string::String,
-    /// The number of units requested. Default: 1.
-    #[prost(uint64, optional, tag = "3")]
-    pub cost: ::core::option::Option<u64>,
 }
 /// The decision on a check.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1134,10 +1095,6 @@ pub struct LimitAnswer {
     /// For a leaky bucket that allowed the check, how long the caller must delay the request.
     #[prost(uint64, optional, tag = "10")]
     pub delay_us: ::core::option::Option<u64>,
-    /// For a concurrency limit that was charged, the permit to pass to `Keys.Renew` and `Keys.Release`. The service
-    /// `Limits` returns a handle instead.
-    #[prost(message, optional, tag = "11")]
-    pub permit: ::core::option::Option<Permit>,
     /// The number of units requested, summed over duplicates of this limit.
     #[prost(uint64, tag = "12")]
     pub cost: u64,
@@ -1145,31 +1102,16 @@ pub struct LimitAnswer {
     #[prost(message, optional, tag = "13")]
     pub receipt: ::core::option::Option<Receipt>,
     /// The units that count after this decision: under a window or a log even past the limit, and otherwise `limit` less
-    /// `remaining`. Nodes of releases up to 0.2.0 leave it out.
+    /// `remaining`.
     #[prost(uint64, optional, tag = "14")]
     pub used: ::core::option::Option<u64>,
     /// Under a policy with `credits` that is enforced for the key: its balance, which is negative under a debt.
     #[prost(int64, optional, tag = "15")]
     pub credits: ::core::option::Option<i64>,
-    /// If this limit denied: `limit`, `floor`, `block`, `cost` (never grantable), `credits` or `reserved`. Later releases may
-    /// add others, and those up to 0.4.0 leave it empty.
+    /// If this limit denied: `limit`, `floor`, `block`, `cost` (never grantable), `credits` or `reserved`. Later releases
+    /// may add others.
     #[prost(string, tag = "16")]
     pub reason: ::prost::alloc::string::String,
-}
-/// Identifies a permit of a concurrency limit. It stays the same across renewals.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Permit {
-    /// The name of the policy.
-    #[prost(string, tag = "1")]
-    pub policy: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub key: ::prost::alloc::string::String,
-    /// The number of units that the permit holds.
-    #[prost(uint64, tag = "3")]
-    pub cost: u64,
-    /// The receipt of the check that took it.
-    #[prost(message, optional, tag = "4")]
-    pub receipt: ::core::option::Option<Receipt>,
 }
 /// Generated client implementations.
 pub mod checks_client {
@@ -1286,29 +1228,6 @@ pub mod checks_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Checks", "Frames"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Performs one check. Any node accepts the call and routes it to the right shards. The call has no session, so a
-        /// retry may charge again.
-        ///
-        /// Deprecated: use `Requests.Check`, which is safe to retry with a request ID. This call keeps its own timeout and
-        /// statuses, and is the only unary check below cluster version 3.
-        pub async fn check(
-            &mut self,
-            request: impl tonic::IntoRequest<super::CheckRequest>,
-        ) -> std::result::Result<tonic::Response<super::CheckResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::CountingCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/quorate.v1.Checks/Check");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Checks", "Check"));
-            self.inner.unary(req, path, codec).await
-        }
         /// Reports that a denial was wrong. The receiving node counts the report per policy. No limit changes.
         pub async fn report_false_positive(
             &mut self,
@@ -1361,15 +1280,6 @@ pub mod checks_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::Frame>>,
         ) -> std::result::Result<tonic::Response<Self::FramesStream>, tonic::Status>;
-        /// Performs one check. Any node accepts the call and routes it to the right shards. The call has no session, so a
-        /// retry may charge again.
-        ///
-        /// Deprecated: use `Requests.Check`, which is safe to retry with a request ID. This call keeps its own timeout and
-        /// statuses, and is the only unary check below cluster version 3.
-        async fn check(
-            &self,
-            request: tonic::Request<super::CheckRequest>,
-        ) -> std::result::Result<tonic::Response<super::CheckResponse>, tonic::Status>;
         /// Reports that a denial was wrong. The receiving node counts the report per policy. No limit changes.
         async fn report_false_positive(
             &self,
@@ -1496,49 +1406,6 @@ pub mod checks_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/quorate.v1.Checks/Check" => {
-                    #[allow(non_camel_case_types)]
-                    struct CheckSvc<T: Checks>(pub Arc<T>);
-                    impl<T: Checks> tonic::server::UnaryService<super::CheckRequest>
-                    for CheckSvc<T> {
-                        type Response = super::CheckResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CheckRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Checks>::check(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CheckSvc(inner);
-                        let codec = crate::codec::CountingCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -2407,34 +2274,28 @@ pub struct NodeStatus {
     pub advice: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The code of `problem`: `unreachable`, `data_lost` (the process at the address is in no cluster), `wrong_node` (it
     /// is a different node) or `tls_refused` (the handshake with the responding node is rejected). Empty if the node is
-    /// reachable, or if the responding node runs release 0.1.0.
+    /// reachable.
     #[prost(string, tag = "19")]
     pub problem_code: ::prost::alloc::string::String,
-    /// The entries of `warnings`, in the same order and in structured form. Empty if a node of release 0.1.0 sent or
-    /// relayed them.
+    /// The entries of `warnings`, in the same order and in structured form.
     #[prost(message, repeated, tag = "20")]
     pub warning_details: ::prost::alloc::vec::Vec<NodeProblem>,
     /// The entries of `advice` in structured form, like `warning_details`.
     #[prost(message, repeated, tag = "21")]
     pub advice_details: ::prost::alloc::vec::Vec<NodeProblem>,
-    /// The cluster version that the node has applied. 0 if it has no cluster state yet, or if a node of release 0.1.0 sent
-    /// or relayed this status.
+    /// The cluster version that the node has applied. 0 if it has no cluster state yet.
     #[prost(uint32, tag = "22")]
     pub cluster_version: u32,
-    /// The number of `clients` that announce no capabilities, as those of release 0.1.0 do. Absent if a node of release
-    /// 0.1.0 sent or relayed this status.
-    #[prost(uint64, optional, tag = "23")]
-    pub old_clients: ::core::option::Option<u64>,
-    /// The node's TLS and authentication. Absent if a node of release 0.1.0 sent or relayed this status.
+    /// The node's TLS and authentication.
     #[prost(message, optional, tag = "24")]
     pub security: ::core::option::Option<SecurityStatus>,
     /// Present if the node's previous process ended without handing over its leaderships, as in a crash. It is a random
-    /// number that tells this crash from others. Absent if a node before release 0.3.0 sent or relayed this status.
+    /// number that tells this crash from others.
     #[prost(fixed64, optional, tag = "25")]
     pub crash_id: ::core::option::Option<u64>,
     /// The policies and principals that are at or near their share of a memory budget in the node's replicas: for each
     /// budget, up to 8 of the most urgent. `advice` then has one entry with the code `memory_pressure`, for tools that do
-    /// not know this field. Empty if a node of a release before 0.3.0 sent or relayed this status.
+    /// not know this field.
     #[prost(message, repeated, tag = "26")]
     pub memory_pressure: ::prost::alloc::vec::Vec<MemoryPressure>,
     /// The number of entries that `memory_pressure` omits.
@@ -2461,14 +2322,12 @@ pub struct NodeStatus {
     /// The recent use of the node's serving threads, or of its CPU quota if that is higher.
     #[prost(uint32, tag = "34")]
     pub load_percent: u32,
-    /// Absent if a node before release 0.5.0 sent or relayed this status.
     #[prost(message, optional, tag = "35")]
     pub fitness: ::core::option::Option<NodeFitness>,
     /// The number of replicas that the shards which the node leads lack, or that are down or lagging.
     #[prost(uint32, tag = "36")]
     pub missing_replicas: u32,
-    /// The number of decisions that the node has answered as leader since it started. Absent if a node before release 0.5.0
-    /// sent or relayed this status.
+    /// The number of decisions that the node has answered as leader since it started.
     #[prost(uint64, optional, tag = "37")]
     pub decisions: ::core::option::Option<u64>,
     /// The peers that the node cannot reach directly, because they are down or the link to them is broken.
@@ -2677,8 +2536,7 @@ pub struct SecurityStatus {
     /// The subjects of the CAs that the node trusts. Empty if there are too many to list.
     #[prost(string, repeated, tag = "13")]
     pub trusted_cas: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The fingerprint of the node's certificate, as in `CertificateRevokeRequest`. Empty if it has none, or if a node
-    /// before release 0.3.0 sent or relayed this status.
+    /// The fingerprint of the node's certificate, as in `CertificateRevokeRequest`. Empty if it has none.
     #[prost(bytes = "bytes", tag = "14")]
     pub certificate_fingerprint: ::prost::bytes::Bytes,
 }
@@ -2882,7 +2740,7 @@ pub struct ReplicaStatus {
     /// True if the shard is approaching the limit of a budget that more memory would not raise, but a split would.
     #[prost(bool, tag = "26")]
     pub needs_split: bool,
-    /// From cluster version 5 on, the memory budgets: keys, bytes, idempotency keys and handles.
+    /// The memory budgets: keys, bytes, idempotency keys and handles.
     #[prost(message, repeated, tag = "27")]
     pub budgets: ::prost::alloc::vec::Vec<BudgetStatus>,
     /// Increases when the bounds of the budgets change. It is 0 until they first follow use.
@@ -2922,7 +2780,7 @@ pub struct BudgetStatus {
     /// The bound that this node could give the budget if it were the only one in use, evenly over the ring.
     #[prost(uint64, tag = "4")]
     pub ceiling: u64,
-    /// From cluster version 6 on, the part of `held` that unenforced policies give up if other budgets need the memory.
+    /// The part of `held` that unenforced policies give up if other budgets need the memory.
     #[prost(uint64, tag = "60")]
     pub evictable: u64,
 }
@@ -4275,8 +4133,7 @@ pub mod versions_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Manages the cluster version, which determines the features and stored formats that the nodes may use. Nodes of
-    /// release 0.1.0 answer `UNIMPLEMENTED`.
+    /// Manages the cluster version, which determines the features and stored formats that the nodes may use.
     #[derive(Debug, Clone)]
     pub struct VersionsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4414,8 +4271,7 @@ pub mod versions_server {
             tonic::Status,
         >;
     }
-    /// Manages the cluster version, which determines the features and stored formats that the nodes may use. Nodes of
-    /// release 0.1.0 answer `UNIMPLEMENTED`.
+    /// Manages the cluster version, which determines the features and stored formats that the nodes may use.
     #[derive(Debug)]
     pub struct VersionsServer<T> {
         inner: Arc<T>,
@@ -4588,7 +4444,7 @@ pub mod backups_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Keeps track of backups. Nodes of releases before 0.4.0 answer `UNIMPLEMENTED`.
+    /// Keeps track of backups.
     #[derive(Debug, Clone)]
     pub struct BackupsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4669,8 +4525,7 @@ pub mod backups_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Records that the caller has verified and stored a backup from `Admin.SnapshotSave`. Below cluster version 3, this
-        /// is only logged.
+        /// Records that the caller has verified and stored a backup from `Admin.SnapshotSave`.
         pub async fn confirm(
             &mut self,
             request: impl tonic::IntoRequest<super::BackupConfirmRequest>,
@@ -4710,8 +4565,7 @@ pub mod backups_server {
     /// Generated trait containing gRPC methods that should be implemented for use with BackupsServer.
     #[async_trait]
     pub trait Backups: std::marker::Send + std::marker::Sync + 'static {
-        /// Records that the caller has verified and stored a backup from `Admin.SnapshotSave`. Below cluster version 3, this
-        /// is only logged.
+        /// Records that the caller has verified and stored a backup from `Admin.SnapshotSave`.
         async fn confirm(
             &self,
             request: tonic::Request<super::BackupConfirmRequest>,
@@ -4720,7 +4574,7 @@ pub mod backups_server {
             tonic::Status,
         >;
     }
-    /// Keeps track of backups. Nodes of releases before 0.4.0 answer `UNIMPLEMENTED`.
+    /// Keeps track of backups.
     #[derive(Debug)]
     pub struct BackupsServer<T> {
         inner: Arc<T>,
@@ -4893,7 +4747,7 @@ pub mod shards_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Divides shards. Nodes of releases up to 0.2.0 answer `UNIMPLEMENTED`.
+    /// Divides shards.
     #[derive(Debug, Clone)]
     pub struct ShardsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4977,8 +4831,8 @@ pub mod shards_client {
         /// Gives the upper half of a shard's range to a new shard with the same replicas, and returns once clients can use that
         /// shard. A split that has started finishes by itself, even if this call fails. Shards cannot be merged again.
         ///
-        /// Fails with `FAILED_PRECONDITION` below cluster version 4, while another split is in progress, and while the shard is
-        /// being moved or has a replica that is down or behind.
+        /// Fails with `FAILED_PRECONDITION` while another split is in progress, and while the shard is being moved or has a
+        /// replica that is down or behind.
         pub async fn split(
             &mut self,
             request: impl tonic::IntoRequest<super::ShardSplitRequest>,
@@ -5018,8 +4872,8 @@ pub mod shards_server {
         /// Gives the upper half of a shard's range to a new shard with the same replicas, and returns once clients can use that
         /// shard. A split that has started finishes by itself, even if this call fails. Shards cannot be merged again.
         ///
-        /// Fails with `FAILED_PRECONDITION` below cluster version 4, while another split is in progress, and while the shard is
-        /// being moved or has a replica that is down or behind.
+        /// Fails with `FAILED_PRECONDITION` while another split is in progress, and while the shard is being moved or has a
+        /// replica that is down or behind.
         async fn split(
             &self,
             request: tonic::Request<super::ShardSplitRequest>,
@@ -5028,7 +4882,7 @@ pub mod shards_server {
             tonic::Status,
         >;
     }
-    /// Divides shards. Nodes of releases up to 0.2.0 answer `UNIMPLEMENTED`.
+    /// Divides shards.
     #[derive(Debug)]
     pub struct ShardsServer<T> {
         inner: Arc<T>,
@@ -5199,7 +5053,7 @@ pub mod policy_history_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Reads earlier versions of the policies, and records why they change. Nodes of release 0.1.0 answer `UNIMPLEMENTED`.
+    /// Reads earlier versions of the policies, and records why they change.
     #[derive(Debug, Clone)]
     pub struct PolicyHistoryClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -5281,8 +5135,6 @@ pub mod policy_history_client {
             self
         }
         /// Performs `Admin.PolicyApply` or `Admin.PolicyRemove`, and stores a message with the change.
-        ///
-        /// Also fails with `FAILED_PRECONDITION` below cluster version 3.
         pub async fn commit(
             &mut self,
             request: impl tonic::IntoRequest<super::PolicyCommitRequest>,
@@ -5370,8 +5222,6 @@ pub mod policy_history_server {
     #[async_trait]
     pub trait PolicyHistory: std::marker::Send + std::marker::Sync + 'static {
         /// Performs `Admin.PolicyApply` or `Admin.PolicyRemove`, and stores a message with the change.
-        ///
-        /// Also fails with `FAILED_PRECONDITION` below cluster version 3.
         async fn commit(
             &self,
             request: tonic::Request<super::PolicyCommitRequest>,
@@ -5393,7 +5243,7 @@ pub mod policy_history_server {
             request: tonic::Request<super::PolicyVersionRequest>,
         ) -> std::result::Result<tonic::Response<super::PolicySet>, tonic::Status>;
     }
-    /// Reads earlier versions of the policies, and records why they change. Nodes of release 0.1.0 answer `UNIMPLEMENTED`.
+    /// Reads earlier versions of the policies, and records why they change.
     #[derive(Debug)]
     pub struct PolicyHistoryServer<T> {
         inner: Arc<T>,
@@ -5725,8 +5575,7 @@ pub struct TokenCreateRequest {
     pub name: ::prost::alloc::string::String,
     #[prost(enumeration = "TokenRole", tag = "2")]
     pub role: i32,
-    /// At most 16 patterns of policy names. `*` matches any characters, and `?` one. An admin cannot have any, and a viewer
-    /// or operator needs cluster version 4 for them.
+    /// At most 16 patterns of policy names. `*` matches any characters, and `?` one. An admin cannot have any.
     #[prost(string, repeated, tag = "3")]
     pub policies: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// For a client, true if it may give units back with an adjustment.
@@ -5738,7 +5587,7 @@ pub struct TokenCreateRequest {
     /// If true, other tokens may have the same name. They stay valid until they are revoked.
     #[prost(bool, tag = "6")]
     pub rotate: bool,
-    /// For a client, true if it may reset the keys of its policies. Needs cluster version 4.
+    /// For a client, true if it may reset the keys of its policies.
     #[prost(bool, tag = "7")]
     pub may_reset: bool,
 }
@@ -5801,7 +5650,7 @@ pub struct AuditEntry {
     /// Further details, for people.
     #[prost(string, tag = "8")]
     pub detail: ::prost::alloc::string::String,
-    /// Only in a control command, from cluster version 5 on: the ID of the caller's token. If that has been revoked, the
+    /// Only in a control command: the ID of the caller's token. If that has been revoked, the
     /// command is refused.
     #[prost(uint64, tag = "9")]
     pub token_id: u64,
@@ -5843,9 +5692,9 @@ pub enum TokenRole {
     Operator = 3,
     /// All of the above, and nodes, backups, tokens and the audit log.
     Admin = 4,
-    /// Only assigning plans, setting overrides and reading usage. It needs cluster version 4.
+    /// Only assigning plans, setting overrides and reading usage.
     Billing = 5,
-    /// Only taking backups. It needs cluster version 5.
+    /// Only taking backups.
     Backup = 6,
 }
 impl TokenRole {
@@ -5889,8 +5738,7 @@ pub mod security_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Manages tokens and reads the audit log. Every call needs the admin role and cluster version 3; below that version it
-    /// fails with `FAILED_PRECONDITION`.
+    /// Manages tokens and reads the audit log. Every call needs the admin role.
     #[derive(Debug, Clone)]
     pub struct SecurityClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -6123,8 +5971,7 @@ pub mod security_server {
             tonic::Status,
         >;
     }
-    /// Manages tokens and reads the audit log. Every call needs the admin role and cluster version 3; below that version it
-    /// fails with `FAILED_PRECONDITION`.
+    /// Manages tokens and reads the audit log. Every call needs the admin role.
     #[derive(Debug)]
     pub struct SecurityServer<T> {
         inner: Arc<T>,
@@ -6432,8 +6279,7 @@ pub mod certificates_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Revokes certificates. Every call needs the admin role and cluster version 4; below that version it fails with
-    /// `FAILED_PRECONDITION`. Nodes of releases up to 0.2.0 answer `UNIMPLEMENTED`.
+    /// Revokes certificates. Every call needs the admin role.
     #[derive(Debug, Clone)]
     pub struct CertificatesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -6602,8 +6448,7 @@ pub mod certificates_server {
             tonic::Status,
         >;
     }
-    /// Revokes certificates. Every call needs the admin role and cluster version 4; below that version it fails with
-    /// `FAILED_PRECONDITION`. Nodes of releases up to 0.2.0 answer `UNIMPLEMENTED`.
+    /// Revokes certificates. Every call needs the admin role.
     #[derive(Debug)]
     pub struct CertificatesServer<T> {
         inner: Arc<T>,
@@ -7161,11 +7006,10 @@ pub mod peer_request {
         TransferLeader = 4,
         /// A `ControlCommand` for the receiver to propose if it leads the control group. Returns a `ControlReply`.
         Control = 5,
-        /// Returns the receiver's `NodeStatus`. If the body is not empty, a node of release 0.4.0 or later fails unless a
-        /// quorum confirms that it leads the control group, and sets only `security.last_audit_entry`.
+        /// Returns the receiver's `NodeStatus`. If the body is not empty, the node fails unless a quorum confirms that it
+        /// leads the control group, and sets only `security.last_audit_entry`.
         Status = 6,
-        /// Returns the receiver's wall clock time. If the body is not empty, a node of release 0.5.0 or later appends its
-        /// `Observations`.
+        /// Returns the receiver's wall clock time. If the body is not empty, the node appends its `Observations`.
         Clock = 7,
         /// Asks a group's leader to change the membership to the nodes in a `GroupReplicas`. Returns a `ControlReply` whose
         /// `done` says whether the change is complete.
@@ -7174,8 +7018,7 @@ pub mod peer_request {
         HandOver = 9,
         /// Asks the receiver to transfer its leaderships and shut down.
         Drain = 10,
-        /// Announces the number of clients in the whole cluster, as 8 little-endian bytes. From cluster version 4 on, a
-        /// `ClientGroups` follows.
+        /// Announces the number of clients in the whole cluster, as 8 little-endian bytes. A `ClientGroups` follows.
         Clients = 11,
         /// Asks the receiver about the keys of its shards. The body is a `KeysCall`, and the response a `KeysReply`.
         Keys = 12,
@@ -7274,7 +7117,7 @@ pub struct Observations {
     /// True if it is not fit only because a symptom makes it slower than other leaders.
     #[prost(bool, tag = "10")]
     pub is_slow: bool,
-    /// The time that its syncs take, apart from single stalls. Absent before release 0.6.0.
+    /// The time that its syncs take, apart from single stalls.
     #[prost(uint64, optional, tag = "11")]
     pub usual_sync_us: ::core::option::Option<u64>,
     /// The delay that its symptom adds to the shortest round trips.
@@ -7304,7 +7147,7 @@ pub struct LinkObservation {
     /// The second longest round trip.
     #[prost(uint64, tag = "5")]
     pub worst_us: u64,
-    /// The time since the peer's last response. Absent if there was none, and before release 0.6.0.
+    /// The time since the peer's last response. Absent if there was none.
     #[prost(uint64, optional, tag = "6")]
     pub silence_us: ::core::option::Option<u64>,
 }
@@ -7368,7 +7211,7 @@ pub struct SnapshotHead {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdentifyRequest {}
 /// A member's notice of its cluster to one of its `initial_members`. It travels in the metadata
-/// `quorate-announcement-bin` of `Identify`, whose released request type must stay empty.
+/// `quorate-announcement-bin` of `Identify`, whose request type must stay empty.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Announcement {
     #[prost(bytes = "bytes", tag = "1")]
@@ -8302,27 +8145,6 @@ pub struct NamedKey {
     pub key: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AdjustRequest {
-    /// The name of the policy. Leaky buckets and concurrency limits cannot be adjusted.
-    #[prost(string, tag = "1")]
-    pub policy: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub key: ::prost::alloc::string::String,
-    /// The units to charge, or to give back if negative. At most 10^12 either way.
-    #[prost(int64, tag = "3")]
-    pub units: i64,
-}
-/// The key's allowance after the adjustment. See `LimitAnswer`.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AdjustResponse {
-    #[prost(uint64, tag = "1")]
-    pub limit: u64,
-    #[prost(uint64, tag = "2")]
-    pub remaining: u64,
-    #[prost(uint64, tag = "3")]
-    pub reset_after_us: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResetRequest {
     /// The name of the policy.
     #[prost(string, tag = "1")]
@@ -8332,11 +8154,10 @@ pub struct ResetRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResetResponse {
-    /// False if the key had no usage and no block, which often means that it is spelled differently. Absent below cluster
-    /// version 3.
+    /// False if the key had no usage and no block, which often means that it is spelled differently.
     #[prost(bool, optional, tag = "1")]
     pub had_state: ::core::option::Option<bool>,
-    /// The recorded total that was cleared. Absent if there was none, and below cluster version 5.
+    /// The recorded total that was cleared. Absent if there was none.
     #[prost(uint64, optional, tag = "2")]
     pub cleared: ::core::option::Option<u64>,
 }
@@ -8396,18 +8217,6 @@ pub struct ErasedPolicy {
     pub lots: u64,
     #[prost(int64, tag = "7")]
     pub balance: i64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PermitsRequest {
-    /// 1 to 16 permits, each from a `LimitAnswer`, unchanged.
-    #[prost(message, repeated, tag = "1")]
-    pub permits: ::prost::alloc::vec::Vec<Permit>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PermitsResponse {
-    /// Per permit: true if it still counted, and was renewed or released.
-    #[prost(bool, repeated, tag = "1")]
-    pub held: ::prost::alloc::vec::Vec<bool>,
 }
 /// The numbers of one key that differ from its policy's.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8634,7 +8443,7 @@ pub struct KeyReport {
     /// Under a policy with `credits`: the key's balance.
     #[prost(int64, optional, tag = "16")]
     pub credits: ::core::option::Option<i64>,
-    /// If a check of cost 1 would be denied, its `LimitAnswer.reason`. Nodes before release 0.5.0 leave it empty.
+    /// If a check of cost 1 would be denied, its `LimitAnswer.reason`.
     #[prost(string, tag = "17")]
     pub reason: ::prost::alloc::string::String,
 }
@@ -8678,7 +8487,7 @@ pub struct ForfeitReport {
     /// Under a policy with `caller_limit`: the part of each check's limit that counts as used, in parts per million.
     #[prost(uint32, tag = "4")]
     pub fraction_ppm: u32,
-    /// The part that counts for this key, which can have a window of its own. Absent before release 0.4.0.
+    /// The part that counts for this key, which can have a window of its own.
     #[prost(uint32, optional, tag = "5")]
     pub key_fraction_ppm: ::core::option::Option<u32>,
 }
@@ -8794,28 +8603,6 @@ pub mod keys_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Records usage after the fact, or gives it back. The call has no session, so a retry may adjust again. Needs cluster
-        /// version 3.
-        ///
-        /// Deprecated: use `Requests.Adjust`.
-        pub async fn adjust(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AdjustRequest>,
-        ) -> std::result::Result<tonic::Response<super::AdjustResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::CountingCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/quorate.v1.Keys/Adjust");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Keys", "Adjust"));
-            self.inner.unary(req, path, codec).await
-        }
         /// Discards a key's state and lifts its block. An override stays.
         pub async fn reset(
             &mut self,
@@ -8835,7 +8622,7 @@ pub mod keys_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Keys", "Reset"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lifts a key's block, and changes nothing else. Needs the right to reset, and cluster version 6.
+        /// Lifts a key's block, and changes nothing else. Needs the right to reset.
         pub async fn unblock(
             &mut self,
             request: impl tonic::IntoRequest<super::NamedKey>,
@@ -8857,9 +8644,9 @@ pub mod keys_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Keys", "Unblock"));
             self.inner.unary(req, path, codec).await
         }
-        /// Removes all that the cluster holds under a key's text, within the caller's policy patterns. Without `force`, a key with
-        /// recorded totals or a balance is refused with `ABORTED` and the `quorate-reason` `needs_force`. After any other error,
-        /// repeat the call. Needs cluster version 6.
+        /// Removes all that the cluster holds under a key's text, within the caller's policy patterns. Without `force`, a key
+        /// with recorded totals or a balance is refused with `ABORTED` and the `quorate-reason` `needs_force`. After any other
+        /// error, repeat the call.
         pub async fn erase(
             &mut self,
             request: impl tonic::IntoRequest<super::EraseRequest>,
@@ -8878,56 +8665,8 @@ pub mod keys_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Keys", "Erase"));
             self.inner.unary(req, path, codec).await
         }
-        /// Moves the permits that still count to the current time, so that their `ttl` starts again. Safe to retry.
-        ///
-        /// Deprecated: use `Requests.RenewHandle`, with the handle from `Requests.Check`.
-        pub async fn renew(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PermitsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PermitsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::CountingCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/quorate.v1.Keys/Renew");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Keys", "Renew"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Ends permits. Safe to retry.
-        ///
-        /// Deprecated: use `Requests.ReleaseHandle`, with the handle from `Requests.Check`.
-        pub async fn release(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PermitsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PermitsResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::CountingCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/quorate.v1.Keys/Release");
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Keys", "Release"));
-            self.inner.unary(req, path, codec).await
-        }
         /// Sets or replaces overrides. If one is invalid, none is set. After any other error some may be set, and the call is
-        /// safe to retry. Needs cluster version 3.
+        /// safe to retry.
         pub async fn override_set(
             &mut self,
             request: impl tonic::IntoRequest<super::OverrideSetRequest>,
@@ -9084,16 +8823,6 @@ pub mod keys_server {
     /// Generated trait containing gRPC methods that should be implemented for use with KeysServer.
     #[async_trait]
     pub trait Keys: std::marker::Send + std::marker::Sync + 'static {
-        /// Records usage after the fact, or gives it back. The call has no session, so a retry may adjust again. Needs cluster
-        /// version 3.
-        ///
-        /// Deprecated: use `Requests.Adjust`.
-        async fn adjust(
-            &self,
-            request: tonic::Request<super::AdjustRequest>,
-        ) -> std::result::Result<tonic::Response<super::AdjustResponse>, tonic::Status> {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
         /// Discards a key's state and lifts its block. An override stays.
         async fn reset(
             &self,
@@ -9101,7 +8830,7 @@ pub mod keys_server {
         ) -> std::result::Result<tonic::Response<super::ResetResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Lifts a key's block, and changes nothing else. Needs the right to reset, and cluster version 6.
+        /// Lifts a key's block, and changes nothing else. Needs the right to reset.
         async fn unblock(
             &self,
             request: tonic::Request<super::NamedKey>,
@@ -9111,41 +8840,17 @@ pub mod keys_server {
         > {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Removes all that the cluster holds under a key's text, within the caller's policy patterns. Without `force`, a key with
-        /// recorded totals or a balance is refused with `ABORTED` and the `quorate-reason` `needs_force`. After any other error,
-        /// repeat the call. Needs cluster version 6.
+        /// Removes all that the cluster holds under a key's text, within the caller's policy patterns. Without `force`, a key
+        /// with recorded totals or a balance is refused with `ABORTED` and the `quorate-reason` `needs_force`. After any other
+        /// error, repeat the call.
         async fn erase(
             &self,
             request: tonic::Request<super::EraseRequest>,
         ) -> std::result::Result<tonic::Response<super::EraseResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Moves the permits that still count to the current time, so that their `ttl` starts again. Safe to retry.
-        ///
-        /// Deprecated: use `Requests.RenewHandle`, with the handle from `Requests.Check`.
-        async fn renew(
-            &self,
-            request: tonic::Request<super::PermitsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PermitsResponse>,
-            tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
-        /// Ends permits. Safe to retry.
-        ///
-        /// Deprecated: use `Requests.ReleaseHandle`, with the handle from `Requests.Check`.
-        async fn release(
-            &self,
-            request: tonic::Request<super::PermitsRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PermitsResponse>,
-            tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
         /// Sets or replaces overrides. If one is invalid, none is set. After any other error some may be set, and the call is
-        /// safe to retry. Needs cluster version 3.
+        /// safe to retry.
         async fn override_set(
             &self,
             request: tonic::Request<super::OverrideSetRequest>,
@@ -9281,49 +8986,6 @@ pub mod keys_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/quorate.v1.Keys/Adjust" => {
-                    #[allow(non_camel_case_types)]
-                    struct AdjustSvc<T: Keys>(pub Arc<T>);
-                    impl<T: Keys> tonic::server::UnaryService<super::AdjustRequest>
-                    for AdjustSvc<T> {
-                        type Response = super::AdjustResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AdjustRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Keys>::adjust(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AdjustSvc(inner);
-                        let codec = crate::codec::CountingCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
                 "/quorate.v1.Keys/Reset" => {
                     #[allow(non_camel_case_types)]
                     struct ResetSvc<T: Keys>(pub Arc<T>);
@@ -9438,92 +9100,6 @@ pub mod keys_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = EraseSvc(inner);
-                        let codec = crate::codec::CountingCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/quorate.v1.Keys/Renew" => {
-                    #[allow(non_camel_case_types)]
-                    struct RenewSvc<T: Keys>(pub Arc<T>);
-                    impl<T: Keys> tonic::server::UnaryService<super::PermitsRequest>
-                    for RenewSvc<T> {
-                        type Response = super::PermitsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PermitsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Keys>::renew(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RenewSvc(inner);
-                        let codec = crate::codec::CountingCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/quorate.v1.Keys/Release" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReleaseSvc<T: Keys>(pub Arc<T>);
-                    impl<T: Keys> tonic::server::UnaryService<super::PermitsRequest>
-                    for ReleaseSvc<T> {
-                        type Response = super::PermitsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PermitsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Keys>::release(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReleaseSvc(inner);
                         let codec = crate::codec::CountingCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -10079,7 +9655,7 @@ pub struct ReserveRequest {
     pub ttl_us: ::core::option::Option<u64>,
     #[prost(string, tag = "3")]
     pub idempotency_key: ::prost::alloc::string::String,
-    /// For leaky buckets, the longest acceptable delay. A repeat may have another. Releases up to 0.5.0 ignore it.
+    /// For leaky buckets, the longest acceptable delay. A repeat may have another.
     #[prost(uint64, optional, tag = "4")]
     pub max_delay_us: ::core::option::Option<u64>,
 }
@@ -10114,7 +9690,7 @@ pub struct SettleRequest {
     pub actual: ::prost::alloc::vec::Vec<u64>,
     #[prost(string, tag = "3")]
     pub idempotency_key: ::prost::alloc::string::String,
-    /// In place of `actual`: the units for each policy whose limit is not fixed. Nodes of releases up to 0.4.0 refuse this.
+    /// In place of `actual`: the units for each policy whose limit is not fixed.
     #[prost(message, repeated, tag = "4")]
     pub named: ::prost::alloc::vec::Vec<NamedAmount>,
 }
@@ -10132,7 +9708,7 @@ pub struct CorrectionResponse {
     #[prost(uint32, tag = "1")]
     pub changed: u32,
     /// For a settlement: the current state, also in a replay, of the limit that has the least remaining and is not fixed.
-    /// Absent if there is none, and from nodes of releases up to 0.3.0.
+    /// Absent if there is none.
     #[prost(message, optional, tag = "2")]
     pub allowance: ::core::option::Option<Allowance>,
 }
@@ -10182,7 +9758,7 @@ pub struct LimitsAdjustResponse {
     /// As in `LimitAnswer`.
     #[prost(int64, optional, tag = "6")]
     pub credits: ::core::option::Option<i64>,
-    /// For a negative adjustment, the units by which it has lowered the key's usage. Absent below cluster version 7.
+    /// For a negative adjustment, the units by which it has lowered the key's usage.
     #[prost(uint64, optional, tag = "7")]
     pub given_back: ::core::option::Option<u64>,
 }
@@ -10229,7 +9805,7 @@ pub mod limits_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Checks and corrects limits. Any node accepts these calls. All but `Authenticate` need cluster version 3.
+    /// Checks and corrects limits. Any node accepts these calls.
     ///
     /// **Idempotency keys.** A call with an `idempotency_key` of 1 to 255 bytes is executed once. For 10 minutes from the
     /// key's first use, a repeat gets the first answer, through any node and after a failover. Each principal has its own
@@ -10237,8 +9813,7 @@ pub mod limits_client {
     /// response header `quorate-replayed: true`. A stored grant whose permit no longer counts is repeated as a denial.
     ///
     /// **Handles.** A grant is corrected through its `Handle`, which only the principal that got it can use. A refund, a
-    /// settlement or a release happens once per handle, so those calls need no key. From cluster version 4 on, they never
-    /// fail with `idempotency_full`.
+    /// settlement or a release happens once per handle, so those calls need no key. They never fail with `idempotency_full`.
     ///
     /// **Errors.** The trailer `quorate-may-have-charged` marks a failed call that may have changed something. The trailer
     /// `quorate-reason` refines the status code:
@@ -10583,7 +10158,7 @@ pub mod limits_server {
             tonic::Status,
         >;
     }
-    /// Checks and corrects limits. Any node accepts these calls. All but `Authenticate` need cluster version 3.
+    /// Checks and corrects limits. Any node accepts these calls.
     ///
     /// **Idempotency keys.** A call with an `idempotency_key` of 1 to 255 bytes is executed once. For 10 minutes from the
     /// key's first use, a repeat gets the first answer, through any node and after a failover. Each principal has its own
@@ -10591,8 +10166,7 @@ pub mod limits_server {
     /// response header `quorate-replayed: true`. A stored grant whose permit no longer counts is repeated as a denial.
     ///
     /// **Handles.** A grant is corrected through its `Handle`, which only the principal that got it can use. A refund, a
-    /// settlement or a release happens once per handle, so those calls need no key. From cluster version 4 on, they never
-    /// fail with `idempotency_full`.
+    /// settlement or a release happens once per handle, so those calls need no key. They never fail with `idempotency_full`.
     ///
     /// **Errors.** The trailer `quorate-may-have-charged` marks a failed call that may have changed something. The trailer
     /// `quorate-reason` refines the status code:
@@ -11083,8 +10657,8 @@ pub mod requests_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// All operations on limits, with the handles and errors of `Limits`. Request IDs, floors, fixed parts and blocks need
-    /// cluster version 5. A check or reservation without `request` may have an idempotency key instead.
+    /// All operations on limits, with the handles and errors of `Limits`. A check or reservation without `request`
+    /// may have an idempotency key instead.
     ///
     /// A request ID belongs to the principal and to the key of the call's first limit, or to its `{tag}`. A repeat gets the
     /// first answer, and other content fails with `key_reused`. A denial on one shard is stored only with `retry`, so a
@@ -11261,8 +10835,8 @@ pub mod requests_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Requests", "Block"));
             self.inner.unary(req, path, codec).await
         }
-        /// Refunds a check by its request ID, once. Send the message of the check again. If no answer is stored under the ID, the
-        /// call fails with `handle_expired`, and an attempt that arrives later is not charged. Needs cluster version 6.
+        /// Refunds a check by its request ID, once. Send the message of the check again. If no answer is stored under the ID,
+        /// the call fails with `handle_expired`, and an attempt that arrives later is not charged.
         pub async fn refund_check(
             &mut self,
             request: impl tonic::IntoRequest<super::CheckWithId>,
@@ -11287,8 +10861,8 @@ pub mod requests_client {
                 .insert(GrpcMethod::new("quorate.v1.Requests", "RefundCheck"));
             self.inner.unary(req, path, codec).await
         }
-        /// Ends an attempt's hold on the grant of its request ID, and refunds the grant if that was the last holder. The attempt is
-        /// not charged if it arrives later. It is safe to repeat. Needs cluster version 7.
+        /// Ends an attempt's hold on the grant of its request ID, and refunds the grant if that was the last holder. The
+        /// attempt is not charged if it arrives later. It is safe to repeat.
         pub async fn give_up(
             &mut self,
             request: impl tonic::IntoRequest<super::GiveUpRequest>,
@@ -11313,7 +10887,7 @@ pub mod requests_client {
                 .insert(GrpcMethod::new("quorate.v1.Requests", "GiveUp"));
             self.inner.unary(req, path, codec).await
         }
-        /// These four equal `Refund`, `Settle`, `Renew` and `Release` of `Limits`. Releases up to 0.4.0 have only those.
+        /// These four equal `Refund`, `Settle`, `Renew` and `Release` of `Limits`.
         pub async fn refund_handle(
             &mut self,
             request: impl tonic::IntoRequest<super::HandleRequest>,
@@ -11456,8 +11030,8 @@ pub mod requests_server {
         ) -> std::result::Result<tonic::Response<super::BlockResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Refunds a check by its request ID, once. Send the message of the check again. If no answer is stored under the ID, the
-        /// call fails with `handle_expired`, and an attempt that arrives later is not charged. Needs cluster version 6.
+        /// Refunds a check by its request ID, once. Send the message of the check again. If no answer is stored under the ID,
+        /// the call fails with `handle_expired`, and an attempt that arrives later is not charged.
         async fn refund_check(
             &self,
             request: tonic::Request<super::CheckWithId>,
@@ -11467,8 +11041,8 @@ pub mod requests_server {
         > {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Ends an attempt's hold on the grant of its request ID, and refunds the grant if that was the last holder. The attempt is
-        /// not charged if it arrives later. It is safe to repeat. Needs cluster version 7.
+        /// Ends an attempt's hold on the grant of its request ID, and refunds the grant if that was the last holder. The
+        /// attempt is not charged if it arrives later. It is safe to repeat.
         async fn give_up(
             &self,
             request: tonic::Request<super::GiveUpRequest>,
@@ -11478,7 +11052,7 @@ pub mod requests_server {
         > {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// These four equal `Refund`, `Settle`, `Renew` and `Release` of `Limits`. Releases up to 0.4.0 have only those.
+        /// These four equal `Refund`, `Settle`, `Renew` and `Release` of `Limits`.
         async fn refund_handle(
             &self,
             request: tonic::Request<super::HandleRequest>,
@@ -11513,8 +11087,8 @@ pub mod requests_server {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
     }
-    /// All operations on limits, with the handles and errors of `Limits`. Request IDs, floors, fixed parts and blocks need
-    /// cluster version 5. A check or reservation without `request` may have an idempotency key instead.
+    /// All operations on limits, with the handles and errors of `Limits`. A check or reservation without `request`
+    /// may have an idempotency key instead.
     ///
     /// A request ID belongs to the principal and to the key of the call's first limit, or to its `{tag}`. A repeat gets the
     /// first answer, and other content fails with `key_reused`. A denial on one shard is stored only with `retry`, so a
@@ -12076,7 +11650,7 @@ pub mod limits_batches_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Carries several calls of `Limits` in one request, which costs less than a request for each. Release 0.2.0 lacks it.
+    /// Carries several calls of `Limits` in one request, which costs less than a request for each.
     #[derive(Debug, Clone)]
     pub struct LimitsBatchesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -12213,7 +11787,7 @@ pub mod limits_batches_server {
             request: tonic::Request<super::LimitsBatch>,
         ) -> std::result::Result<tonic::Response<Self::RunStream>, tonic::Status>;
     }
-    /// Carries several calls of `Limits` in one request, which costs less than a request for each. Release 0.2.0 lacks it.
+    /// Carries several calls of `Limits` in one request, which costs less than a request for each.
     #[derive(Debug)]
     pub struct LimitsBatchesServer<T> {
         inner: Arc<T>,
@@ -12669,7 +12243,7 @@ pub struct WindowUsage {
     #[prost(uint64, optional, tag = "10")]
     pub from_credits: ::core::option::Option<u64>,
     /// The part of `from_credits` that no lot has paid yet. It falls when one does, even in a final total. Absent if
-    /// `from_credits` is, and from nodes up to release 0.5.0.
+    /// `from_credits` is.
     #[prost(uint64, optional, tag = "11")]
     pub owed: ::core::option::Option<u64>,
 }
@@ -12701,8 +12275,8 @@ pub mod credits_change_request {
         /// If true, ends the lot. If it has not been added yet, adding it will do nothing.
         #[prost(bool, tag = "5")]
         Void(bool),
-        /// Takes back 1 to 10^12 of the lot's units in all: the largest number received counts. It takes what the lot has left,
-        /// and the rest from units that later return to it. Needs cluster version 7.
+        /// Takes back 1 to 10^12 of the lot's units in all: the largest number received counts. It takes what the lot has
+        /// left, and the rest from units that later return to it.
         #[prost(uint64, tag = "8")]
         VoidUnits(u64),
     }
@@ -12777,7 +12351,7 @@ pub struct CreditsListRequest {
     pub page_size: u32,
     #[prost(string, tag = "4")]
     pub page_token: ::prost::alloc::string::String,
-    /// List each key's lots too. Needs cluster version 7.
+    /// List each key's lots too.
     #[prost(bool, tag = "5")]
     pub with_lots: bool,
 }
@@ -12788,7 +12362,7 @@ pub struct CreditsListResponse {
     /// Empty on the last page.
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
-    /// True if the node has followed `with_lots`. Nodes up to release 0.5.0 ignore it.
+    /// True if the node has followed `with_lots`.
     #[prost(bool, tag = "3")]
     pub has_lots: bool,
 }
@@ -12884,8 +12458,8 @@ pub mod plans_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Any node accepts these calls, and forwards them to the shards. They need cluster version 4, and fail with `ABORTED`
-    /// below it. A caller with policy patterns can use a plan only if they cover all of its policies.
+    /// Any node accepts these calls, and forwards them to the shards. A caller with policy patterns can use a
+    /// plan only if they cover all of its policies.
     ///
     /// A caller that resends a change, here or of an override, gives all attempts the same random header `quorate-change-id`, and
     /// all but the first `quorate-resend: true`. For an hour, a delayed attempt then cannot undo a later change.
@@ -13019,7 +12593,7 @@ pub mod plans_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Plans", "Unassign"));
             self.inner.unary(req, path, codec).await
         }
-        /// Like `Assign` and `Unassign`, with options and dry runs, which need cluster version 5.
+        /// Like `Assign` and `Unassign`, with options and dry runs.
         pub async fn change(
             &mut self,
             request: impl tonic::IntoRequest<super::PlanChangeRequest>,
@@ -13065,8 +12639,8 @@ pub mod plans_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Plans", "Revision"));
             self.inner.unary(req, path, codec).await
         }
-        /// Replaces a key's assignment and its scheduled change together. If the revision is out of date, it fails with `ABORTED`
-        /// and the `quorate-reason` `stale_revision`: start again with `Revision`. Both calls need cluster version 6.
+        /// Replaces a key's assignment and its scheduled change together. If the revision is out of date, it fails with
+        /// `ABORTED` and the `quorate-reason` `stale_revision`: start again with `Revision`.
         pub async fn sync(
             &mut self,
             request: impl tonic::IntoRequest<super::PlanSyncRequest>,
@@ -13176,7 +12750,7 @@ pub mod plans_client {
             req.extensions_mut().insert(GrpcMethod::new("quorate.v1.Plans", "UsageGet"));
             self.inner.unary(req, path, codec).await
         }
-        /// Adds or voids a lot of credits. It is safe to repeat. The calls about credits need cluster version 6.
+        /// Adds or voids a lot of credits. It is safe to repeat.
         pub async fn credits_change(
             &mut self,
             request: impl tonic::IntoRequest<super::CreditsChangeRequest>,
@@ -13248,7 +12822,7 @@ pub mod plans_client {
                 .insert(GrpcMethod::new("quorate.v1.Plans", "CreditsList"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns one page of the books of all recorded keys. Needs cluster version 7.
+        /// Returns one page of the books of all recorded keys.
         pub async fn credits_export(
             &mut self,
             request: impl tonic::IntoRequest<super::CreditsExportRequest>,
@@ -13334,7 +12908,7 @@ pub mod plans_server {
         > {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Like `Assign` and `Unassign`, with options and dry runs, which need cluster version 5.
+        /// Like `Assign` and `Unassign`, with options and dry runs.
         async fn change(
             &self,
             request: tonic::Request<super::PlanChangeRequest>,
@@ -13354,8 +12928,8 @@ pub mod plans_server {
         > {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Replaces a key's assignment and its scheduled change together. If the revision is out of date, it fails with `ABORTED`
-        /// and the `quorate-reason` `stale_revision`: start again with `Revision`. Both calls need cluster version 6.
+        /// Replaces a key's assignment and its scheduled change together. If the revision is out of date, it fails with
+        /// `ABORTED` and the `quorate-reason` `stale_revision`: start again with `Revision`.
         async fn sync(
             &self,
             request: tonic::Request<super::PlanSyncRequest>,
@@ -13400,7 +12974,7 @@ pub mod plans_server {
         ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Adds or voids a lot of credits. It is safe to repeat. The calls about credits need cluster version 6.
+        /// Adds or voids a lot of credits. It is safe to repeat.
         async fn credits_change(
             &self,
             request: tonic::Request<super::CreditsChangeRequest>,
@@ -13427,7 +13001,7 @@ pub mod plans_server {
         > {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Returns one page of the books of all recorded keys. Needs cluster version 7.
+        /// Returns one page of the books of all recorded keys.
         async fn credits_export(
             &self,
             request: tonic::Request<super::CreditsExportRequest>,
@@ -13448,8 +13022,8 @@ pub mod plans_server {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
     }
-    /// Any node accepts these calls, and forwards them to the shards. They need cluster version 4, and fail with `ABORTED`
-    /// below it. A caller with policy patterns can use a plan only if they cover all of its policies.
+    /// Any node accepts these calls, and forwards them to the shards. A caller with policy patterns can use a
+    /// plan only if they cover all of its policies.
     ///
     /// A caller that resends a change, here or of an override, gives all attempts the same random header `quorate-change-id`, and
     /// all but the first `quorate-resend: true`. For an hour, a delayed attempt then cannot undo a later change.
@@ -14365,13 +13939,13 @@ pub struct KeysReply {
     /// For a settlement: `CorrectionResponse.allowance`, among the keys that the shard owns.
     #[prost(message, optional, tag = "22")]
     pub allowance: ::core::option::Option<Allowance>,
-    /// For a replayed grant, or for the command's `state_of`. Leaders of releases up to 0.4.0 leave it out.
+    /// For a replayed grant, or for the command's `state_of`.
     #[prost(message, optional, tag = "23")]
     pub grant_state: ::core::option::Option<GrantState>,
     /// True if all holders have given up the request ID of a `command`.
     #[prost(bool, tag = "24")]
     pub is_abandoned: bool,
-    /// The shard's time after a `command`. Leaders of releases up to 0.5.0 leave it out.
+    /// The shard's time after a `command`.
     #[prost(int64, tag = "25")]
     pub now_us: i64,
     #[prost(message, optional, tag = "30")]
@@ -14471,8 +14045,6 @@ pub struct NodeCommand {
     /// If set, the shard executes the command once and stores its answer.
     #[prost(message, optional, tag = "1")]
     pub record: ::core::option::Option<IdempotencyRecord>,
-    /// Every node sends these, whatever version it believes the cluster to have. The leader of a shard below version 4
-    /// drops them.
     #[prost(message, optional, tag = "6")]
     pub options: ::core::option::Option<RecordOptions>,
     /// The keys of the frame's concurrency limits. `index` is the limit's place in the check.
@@ -14519,7 +14091,7 @@ pub struct RecordOptions {
     /// The number of splits that the sender knows of.
     #[prost(uint32, tag = "5")]
     pub layout: u32,
-    /// The leader of a shard below version 5 drops the remaining fields. If true, a denial is not stored.
+    /// If true, a denial is not stored.
     #[prost(bool, tag = "6")]
     pub skips_denial: bool,
     /// If true, the command is refused while the owner's denials have used their quota.
@@ -14534,7 +14106,7 @@ pub struct RecordOptions {
     /// If true, the record's end is a reading of the cluster clock. At every version, the leader converts it to its shard's time.
     #[prost(bool, tag = "10")]
     pub ends_by_cluster_clock: bool,
-    /// The command's effect on the attempts of its request ID. The last two need version 7, below which the first two are dropped.
+    /// The command's effect on the attempts of its request ID.
     #[prost(oneof = "record_options::Attempt", tags = "11, 12, 13, 14")]
     pub attempt: ::core::option::Option<record_options::Attempt>,
 }
@@ -14579,7 +14151,7 @@ pub mod record_options {
             }
         }
     }
-    /// The command's effect on the attempts of its request ID. The last two need version 7, below which the first two are dropped.
+    /// The command's effect on the attempts of its request ID.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Attempt {
         /// The attempt with this number holds the grant.
@@ -14691,7 +14263,7 @@ pub struct HandleContents {
     /// One bit for each of them that is fixed.
     #[prost(uint32, tag = "7")]
     pub fixed: u32,
-    /// A reservation's limits as its caller listed them. Empty if each has its own charge, and in handles of releases up to 0.4.0.
+    /// A reservation's limits as its caller listed them. Empty if each has its own charge, and in old handles.
     #[prost(message, repeated, tag = "8")]
     pub listed: ::prost::alloc::vec::Vec<ListedLimit>,
 }
@@ -14768,7 +14340,6 @@ pub struct AssignmentOutcome {
     /// Set if the shard refused the change.
     #[prost(message, optional, tag = "2")]
     pub error: ::core::option::Option<Error>,
-    /// Leaders of earlier releases set only `previous`.
     #[prost(message, optional, tag = "3")]
     pub result: ::core::option::Option<PlanChangeResult>,
 }
@@ -14952,7 +14523,7 @@ pub struct NodeDiagnostics {
     /// The metrics, in the Prometheus text format.
     #[prost(string, tag = "2")]
     pub metrics: ::prost::alloc::string::String,
-    /// The node's release and the way it was compiled, for people. Empty from nodes of earlier releases, like the next two.
+    /// The node's release and the way it was compiled, for people.
     #[prost(string, tag = "3")]
     pub build: ::prost::alloc::string::String,
     /// The node's operating system, CPUs and memory, for people.
@@ -14980,7 +14551,7 @@ pub struct MonitoringCall {
     /// Asks for `diagnostics` instead of `activity`.
     #[prost(bool, tag = "1")]
     pub diagnostics: bool,
-    /// Asks for `memory` instead. A node of release 0.2.0 answers with `activity`.
+    /// Asks for `memory` instead.
     #[prost(bool, tag = "2")]
     pub memory: bool,
 }
@@ -14996,7 +14567,7 @@ pub mod monitoring_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Reads what each node has measured. Any node accepts these calls, and collects the other nodes' parts. No response
-    /// contains a key or a secret. Nodes of release 0.1.0 lack this service.
+    /// contains a key or a secret.
     #[derive(Debug, Clone)]
     pub struct MonitoringClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -15127,7 +14698,7 @@ pub mod monitoring_client {
                 .insert(GrpcMethod::new("quorate.v1.Monitoring", "Diagnostics"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the keys and bytes that each policy holds. Nodes of releases before 0.3.0 answer `UNIMPLEMENTED`.
+        /// Returns the keys and bytes that each policy holds.
         pub async fn memory(
             &mut self,
             request: impl tonic::IntoRequest<super::MemoryRequest>,
@@ -15180,14 +14751,14 @@ pub mod monitoring_server {
             tonic::Response<super::DiagnosticsResponse>,
             tonic::Status,
         >;
-        /// Returns the keys and bytes that each policy holds. Nodes of releases before 0.3.0 answer `UNIMPLEMENTED`.
+        /// Returns the keys and bytes that each policy holds.
         async fn memory(
             &self,
             request: tonic::Request<super::MemoryRequest>,
         ) -> std::result::Result<tonic::Response<super::MemoryReport>, tonic::Status>;
     }
     /// Reads what each node has measured. Any node accepts these calls, and collects the other nodes' parts. No response
-    /// contains a key or a secret. Nodes of release 0.1.0 lack this service.
+    /// contains a key or a secret.
     #[derive(Debug)]
     pub struct MonitoringServer<T> {
         inner: Arc<T>,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_cli::bench::cpu;
+use quorate_cli::internals::cpu_time;
 use quorate_client::Client;
 use quorate_client::admin::{Admin, NodeActivity};
 use serde::Serialize;
@@ -76,7 +76,7 @@ pub(super) async fn round(
 /// Returns the cores that each process keeps busy during the measured part of `times`.
 async fn busy_cores(pids: &[u32], times: Timing) -> Result<Vec<f64>, String> {
     let sample = || -> Result<Vec<Duration>, String> {
-        pids.iter().map(|pid| cpu::of(*pid).ok_or_else(|| "a node exited during the measurement".to_owned())).collect()
+        pids.iter().map(|pid| cpu_time(*pid).ok_or_else(|| "a node exited during the measurement".to_owned())).collect()
     };
     sleep(times.warm).await;
     let (before, began) = (sample()?, Instant::now());

@@ -3,7 +3,7 @@
 //! The first byte chooses the fields and whether proxies are trusted, and the rest is the log. Requests must be sorted
 //! and valid for a shard, and an error must be bounded.
 
-use quorate_cli::backtest::fuzzing::{Request, requests};
+use quorate_cli::internals::{Request, requests};
 use quorate_client::identity::ClientIp;
 use quorate_core::caps;
 

@@ -3,7 +3,7 @@
 //! The input is the log. Each change must be valid, a second copy of the log must add nothing, and the notes must be bounded.
 //! The input also serves as a caller's text: as a key it must be read back exactly, and inside another line it is no change.
 
-use quorate_cli::fuzzing::{Found, changes};
+use quorate_cli::internals::{Found, changes};
 use quorate_core::{CreditChange, caps};
 use quorate_proto::v1::RestoreGap;
 use serde_json::json;
@@ -21,7 +21,7 @@ const DAY_US: i64 = 86_400_000_000;
 fn read(log: &[u8], copies: usize) -> Result<(Vec<Found>, Vec<String>), String> {
     let file = file_with(log);
     let gap = RestoreGap { backup_us: TIME_US - DAY_US, restore_us: TIME_US + DAY_US };
-    changes(&vec![file.path().to_owned(); copies], gap).map_err(|failure| failure.message)
+    changes(&vec![file.path().to_owned(); copies], gap)
 }
 
 /// Returns a node's line in each of its formats.

@@ -71,7 +71,7 @@ fn amended() -> Vec<ShardEntry> {
     let old = PolicyDefs::new(PolicyVersion(1), [policy(1, 5), policy(2, 5), policy(3, 5)]);
     let new = PolicyDefs::new(PolicyVersion(2), [policy(1, 5), policy(3, 1)]);
     let amendment = PolicyChange::new(&old, &new);
-    assert!(matches!(amendment, PolicyChange::Amend { .. }), "the amendment is smaller than the full policy set");
+    assert!(amendment.is_amendment(), "the amendment is smaller than the full policy set");
     let commands = [install(&old), check(2), check(3), ShardCommand::ChangePolicies(amendment), check(2), check(3)];
     commands.map(|command| ShardEntry::batch(ShardVersion::FIRST, Stamp(1), [CommandList::of([command])])).into()
 }

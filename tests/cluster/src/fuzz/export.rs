@@ -3,7 +3,7 @@
 //! The input is the file. A second copy of it must change no sum, and an error must be bounded. The input also serves as a
 //! key and a lot's ID, which must name the same things in CSV and in JSON.
 
-use quorate_cli::fuzzing::{export, sums};
+use quorate_cli::internals::{export, sums};
 use quorate_core::caps;
 use quorate_proto::v1;
 use serde_json::{Value, json};

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 
 use prost::Message as _;
-use quorate_core::{
+use quorate_core::{CheckKind, 
     Charge, CommandList, Cost, Fingerprint, Floor, FrameId, Index, Limit, LimitOptions, Micros, PolicyId, Position,
     Receipt, Sequence, SessionId, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, caps,
 };
@@ -62,10 +62,6 @@ impl Texts {
                 ShardCommand::Refund { receipt, at, charges } => {
                     packer.refund(*place, &receipt_at(receipt, *at), &charges.iter().map(charge).collect::<Vec<_>>());
                 }
-                ShardCommand::Reserve { check, ttl } => {
-                    let limits: Vec<_> = check.limits.iter().map(limit).collect();
-                    packer.reserve_within(*place, &limits, *ttl, check.max_delay);
-                }
                 ShardCommand::Settle { receipt, at, ttl, charges, actual } => {
                     let settled: Vec<_> = charges.iter().map(charge).zip(actual.iter().copied()).collect();
                     packer.settle(*place, &receipt_at(receipt, *at), *ttl, &settled);
@@ -73,22 +69,6 @@ impl Texts {
                 ShardCommand::Reset { policy, key } => packer.reset(*place, *policy, text(*key)),
                 ShardCommand::OpenSession => packer.open_session(*place),
                 ShardCommand::CloseSession(session) => packer.close_session(*place, *session),
-
-                ShardCommand::CheckWithLimits { check, limits: brought, windows, ttl } => {
-                    let limits: Vec<_> = check.limits.iter().map(limit).collect();
-                    match ttl {
-                        Some(ttl) => {
-                            packer.reserve_within(*place, &limits, *ttl, check.max_delay);
-                            packer
-                                .supply(brought.iter().map(|&limit| LimitOptions { limit, ..LimitOptions::default() }));
-                        }
-                        None => packer.check_with_limits(*place, &limits, brought, check.peek, check.max_delay),
-                    }
-                    packer.supply_windows(windows.iter().copied());
-                }
-                ShardCommand::Lease { check, ttl } => {
-                    packer.lease(*place, &check.limits.iter().map(limit).collect::<Vec<_>>(), *ttl);
-                }
                 ShardCommand::Adjust { policy, key, units, window } => {
                     packer.adjust(*place, *policy, text(*key), *units);
                     packer.supply_windows([*window].into_iter());
@@ -102,11 +82,12 @@ impl Texts {
                 }
                 ShardCommand::ResetAndCount { policy, key } => packer.reset_and_report(*place, *policy, text(*key)),
                 ShardCommand::Clear { policy, key, .. } => packer.reset_and_report_total(*place, *policy, text(*key)),
-                ShardCommand::CheckWithOptions { check, options, ttl, .. } => {
+                ShardCommand::GeneralCheck { check, kind, options, .. } => {
                     let limits: Vec<_> = check.limits.iter().map(limit).collect();
-                    match ttl {
-                        Some(ttl) => packer.reserve_within(*place, &limits, *ttl, check.max_delay),
-                        None => packer.check(*place, &limits, check.peek, check.max_delay),
+                    match *kind {
+                        CheckKind::Check => packer.check(*place, &limits, check.peek, check.max_delay),
+                        CheckKind::Reserve(ttl) => packer.reserve_within(*place, &limits, ttl, check.max_delay),
+                        CheckKind::Lease(ttl) => packer.lease(*place, &limits, ttl),
                     }
                     packer.supply(options.iter().copied());
                 }
@@ -123,7 +104,7 @@ impl Texts {
         // The client's leases have no longest delay, so the packer takes none, but the wire can carry one.
         for v1::Operation { place, operation } in &mut frame.operations {
             if let Some(v1::operation::Operation::Reserve(reserve)) = operation
-                && let Some((_, ShardCommand::Lease { check, .. })) = commands.iter().find(|(at, _)| at == place)
+                && let Some((_, ShardCommand::GeneralCheck { check, kind: CheckKind::Lease(_), .. })) = commands.iter().find(|(at, _)| at == place)
             {
                 reserve.max_delay_us = check.max_delay.map_or(0, |delay| delay.0 as u64 + 1);
             }

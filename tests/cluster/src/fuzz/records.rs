@@ -94,7 +94,7 @@ fn requests(version: ShardVersion) -> Log {
     let fixed = LimitOptions { is_fixed: true, ..LimitOptions::default() };
     log.run_once(5, check(1, CheckKind::Reserve(TTL), &[fixed]), |options| options.skips_denial = true);
 
-    if version >= ShardVersion::TIME_LAG {
+    if version.rules().time_lag {
         log.append(ShardEntry::Lag(TimeLag::between(NOW, NOW.saturating_add(TTL))));
     }
     // The split comes last, so that the snapshot has its unfinished sweep of the records.
@@ -104,7 +104,7 @@ fn requests(version: ShardVersion) -> Log {
 
 /// Returns a log in which a forfeit follows two keys into another window. Only one of them has state.
 fn fractions() -> Log {
-    let mut log = Log::new(ShardVersion::KEY_FORFEITS);
+    let mut log = Log::new(ShardVersion::V5);
     for key in 0..2 {
         log.run(assign(key, Some(Assignment::new(key_text(key), "pro")), false));
     }
@@ -117,7 +117,7 @@ fn fractions() -> Log {
 
 /// Returns a log with each step of an attempt, and a rollback.
 fn attempts() -> Log {
-    let mut log = Log::new(ShardVersion::HOLDERS);
+    let mut log = Log::new(ShardVersion::V7);
     for (id, step) in [(1, AttemptStep::Hold(1)), (1, AttemptStep::HoldOrMoveOn(2)), (2, AttemptStep::Hold(3))] {
         log.run_once(id, check(0, CheckKind::Check, &[]), |options| options.attempt = Some(step));
     }

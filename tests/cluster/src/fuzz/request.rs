@@ -70,7 +70,7 @@ fn keys_call(bytes: &[u8]) {
             }
         }
         Some(Call::Command(command)) => {
-            for version in [ShardVersion::REQUEST_IDS, ShardVersion::NEWEST] {
+            for version in [ShardVersion::V5, ShardVersion::NEWEST] {
                 let Some(commands) = forwarded_commands(&command, message.ring_hash, version) else { continue };
                 let entry = ShardEntry::batch(version, Stamp(1), [CommandList::new(None, commands)]);
                 let mut bytes = Vec::new();

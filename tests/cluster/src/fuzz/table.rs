@@ -5,9 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use clap::{Args as _, Command, FromArgMatches as _};
-use quorate_cli::backtest::fuzzing::assignments;
-use quorate_cli::commands::plan::Layout;
+use quorate_cli::internals::assignments;
 use quorate_core::{Assignment, caps};
 use serde_json::json;
 
@@ -22,7 +20,7 @@ const FLAGS: [&str; 8] = [
     "--where=status=active,trialing",
     "--scheduled --date-order=dmy",
     "--time-unit=spreadsheet",
-    "--trim-keys",
+    "--trim-keys --encoding=windows-1252",
     "--no-anchor --no-scheduled",
     "--date-order=mdy",
 ];
@@ -31,20 +29,17 @@ const MAX_ERROR_LINES: usize = 52;
 /// A line may list 40 names of 80 characters, whose escapes take up to 10 bytes each.
 const MAX_ERROR_LINE_BYTES: usize = MAX_DIAGNOSTIC_BYTES + 40 * 80 * 10;
 
-fn layout(choice: u8) -> Layout {
-    let flags = FLAGS[usize::from(choice) % FLAGS.len()].split_whitespace();
-    let command = Layout::augment_args(Command::new("import").no_binary_name(true));
-    let matches = command.try_get_matches_from(flags).expect("the flags are valid");
-    Layout::from_arg_matches(&matches).expect("the flags are those of a layout")
+fn flags(choice: u8) -> &'static str {
+    FLAGS[usize::from(choice) % FLAGS.len()]
 }
 
-fn read(layout: &Layout, file: &[u8]) -> Result<Vec<Assignment>, String> {
-    assignments(file_with(file).path(), layout, &PLANS.map(String::from)).map_err(|error| error.to_string())
+fn read(flags: &str, file: &[u8]) -> Result<Vec<Assignment>, String> {
+    assignments(file_with(file).path(), flags, &PLANS.map(String::from)).map_err(|error| error.to_string())
 }
 
 fn run(bytes: &[u8]) {
     let Some((choice, file)) = bytes.split_first() else { return };
-    match read(&layout(*choice), file) {
+    match read(flags(*choice), file) {
         Ok(rows) => {
             assert_valid(&rows);
             assert_json_round_trip(&rows);
@@ -77,7 +72,7 @@ fn assert_json_round_trip(rows: &[Assignment]) {
         |row: &Assignment| json!({ "key": &*row.key, "plan": &*row.plan, "anchor": anchor_text(row) }).to_string();
     let objects: Vec<String> = rows.iter().map(object).collect();
     for text in [objects.join("\n"), format!("[{}]", objects.join(","))] {
-        assert_eq!(read(&Layout::default(), text.as_bytes()), Ok(rows.to_vec()), "{text}");
+        assert_eq!(read("", text.as_bytes()), Ok(rows.to_vec()), "{text}");
     }
 }
 
@@ -85,6 +80,8 @@ fn assert_json_round_trip(rows: &[Assignment]) {
 fn assert_table_round_trip(mut rows: Vec<Assignment>, dialect: usize) {
     // Quotes alone do not preserve these keys: an export guards them with an apostrophe.
     rows.retain(|row| !(row.key.starts_with('\'') || row.key.contains("E+") || row.key.contains(char::is_control)));
+    // In UTF-16, the replacement character counts as an invalid byte.
+    rows.retain(|row| !row.key.contains(char::REPLACEMENT_CHARACTER));
     if rows.is_empty() {
         return;
     }
@@ -96,7 +93,7 @@ fn assert_table_round_trip(mut rows: Vec<Assignment>, dialect: usize) {
     }
     let text = lines.join(["\n", "\r\n", "\r"][dialect % 3]);
     let file = if dialect.is_multiple_of(5) { utf16(&text) } else { text.as_bytes().to_vec() };
-    assert_eq!(read(&Layout::default(), &file), Ok(rows), "{text:?}");
+    assert_eq!(read("", &file), Ok(rows), "{text:?}");
 }
 
 fn utf16(text: &str) -> Vec<u8> {
@@ -109,7 +106,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("csv", 0, b"\xef\xbb\xbfkey,plan,anchor\r\na,pro,2026-03-15\r\n007,free\r\n,,\r\n007,free,"),
         (
             "titled",
-            0,
+            5,
             b"sep=;\rCustomers;;\r\rName;Plan;Key ; Anchor\r\"a;b\";pro;m\xfcller;2026-03-15 00:00\r;free;7;\r",
         ),
         ("utf-16", 0, &tabs),
@@ -130,7 +127,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("members", 0, br#"{"members":[{"key":"a","plan":"pro","anchor":null},{"key":"b","plan":"free"}]}"#),
     ];
     let seed = |(name, choice, file): (&'static str, u8, &[u8])| {
-        assert_eq!(read(&layout(choice), file).map(|rows| rows.len()), Ok(2), "{name}");
+        assert_eq!(read(flags(choice), file).map(|rows| rows.len()), Ok(2), "{name}");
         (name, [&[choice], file].concat())
     };
     seeds.into_iter().map(seed).collect()

@@ -2,7 +2,7 @@
 //!
 //! Parsed policies must round-trip. Diagnostics must be bounded in number and length, and point to existing lines.
 
-use quorate_cli::backtest::trace::{Event, EventKind};
+use quorate_cli::internals::{TraceEvent, trace_event};
 use quorate_core::policy::file as policy_file;
 use quorate_core::text::diagnostics;
 use quorate_core::{AlgorithmDef, Cost, Micros, Mode, OnFull, OnUnavailable, PolicyDef, Rate, caps};
@@ -48,22 +48,16 @@ fn policies(text: &str) {
     }
 }
 
-#[allow(deprecated, reason = "the released `EventKind` holds the stored form of a policy")]
 fn event(line: &str) {
-    match Event::parse(line) {
-        Ok(Event { at, kind }) => {
+    match trace_event(line) {
+        Ok(TraceEvent { at, keys, policy }) => {
             assert!((0..=caps::LONGEST_US).contains(&at.0));
-            match kind {
-                EventKind::Check { limits, .. } => {
-                    assert!((1..=caps::LIMITS_PER_CHECK).contains(&limits.len()));
-                    assert!(limits.iter().all(|limit| limit.key.len() <= caps::KEY_BYTES));
-                }
-                EventKind::Apply(policy) => assert_eq!(policy.validate_up_to(caps::EXACT_UNITS), Ok(())),
-                EventKind::ApplySpec(spec) => {
-                    assert_eq!(spec.policy.validate_up_to(caps::EXACT_UNITS), Ok(()));
-                    assert!(spec.options.is_valid_for(&spec.algorithm));
-                }
-                _ => {}
+            if let Some(keys) = keys {
+                assert!((1..=caps::LIMITS_PER_CHECK).contains(&keys.len()));
+                assert!(keys.iter().all(|key| key.len() <= caps::KEY_BYTES));
+            }
+            if let Some(policy) = policy {
+                assert_eq!(policy.validate_up_to(caps::EXACT_UNITS), Ok(()));
             }
         }
         Err(problem) => assert!(problem.len() < MAX_DIAGNOSTIC_BYTES, "{problem}"),

@@ -1,7 +1,6 @@
 //! Waits for a cluster to reach a given state, according to its own status reports.
 
-use quorate_cli::views::cluster::StatusView;
-use quorate_cli::views::health::HealthView;
+use quorate_cli::internals::health_problems;
 use quorate_client::admin::{Admin, ClusterStatus, MembershipState, ReplicaStatus, ShardStatus};
 use quorate_core::NodeId;
 
@@ -13,9 +12,8 @@ use crate::wait::until_ok;
 pub async fn healthy(admin: &Admin) {
     until_ok("the cluster is healthy", || async {
         let status = admin.status().await.map_err(|error| error.to_string())?;
-        let health = HealthView::from(&StatusView::from(status));
-        let problems: Vec<String> = health.problems.into_iter().map(|one| one.problem).collect();
-        if health.healthy { Ok(()) } else { Err(problems.join("; ")) }
+        let problems: Vec<String> = health_problems(status).into_iter().map(|(_, text)| text).collect();
+        if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
     })
     .await;
 }

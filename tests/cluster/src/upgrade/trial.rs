@@ -126,10 +126,9 @@ impl Operator {
 }
 
 /// Returns the starter policies without their options, which a release may not know.
-#[allow(deprecated, reason = "a `Policy` has exactly the fields of release 0.1.0")]
 fn released_starter_policies() -> String {
-    let specs = policy_file::parse_specs(STARTER_POLICIES, "starter-policies.toml").expect("the file is valid");
-    policy_file::to_toml(&specs.into_iter().map(|spec| spec.policy).collect::<Vec<_>>())
+    let file = policy_file::parse_file(STARTER_POLICIES, "starter-policies.toml").expect("the file is valid");
+    policy_file::write(&Vec::from_iter(file.defs.iter().map(quorate_core::PolicyDef::basic)))
 }
 
 impl Trial {

@@ -241,18 +241,11 @@ async fn salvage_recovers_the_charges_of_one_surviving_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn policy_options_survive_a_plain_apply_a_backup_and_a_salvage() {
+async fn policy_options_survive_a_backup_and_a_salvage() {
     let mut cluster = Cluster::start(1);
     let admin = init_cluster(cluster.endpoints(), Some(1)).await;
     let policy = format!("{POLICY}escrow = \"2.5%\"\nlease = 20\n");
     apply(&admin, &policy).await;
-    #[allow(deprecated, reason = "the released calls, which know no options, must not remove them")]
-    let refused = {
-        let policies = admin.policy_list().await.expect("the node answers").policies;
-        let apply = quorate_client::admin::Apply { policies, ..Default::default() };
-        admin.policy_apply(apply).await.expect_err("options would be lost")
-    };
-    assert!(refused.kind() == ErrorKind::Conflict && refused.to_string().contains("`Admin::policies`"), "{refused}");
 
     let directory = tempfile::tempdir().expect("a directory can be made");
     let [saved, salvaged] = ["saved", "salvaged"].map(|name| directory.path().join(name));

@@ -298,13 +298,13 @@ async fn imports_match_their_dry_runs_and_exports() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn import_that_ignores_an_anchor_column_keeps_the_anchors() {
+async fn import_with_an_ambiguous_anchor_column_changes_nothing() {
     let shop = Shop::start().await;
     shop.import("key,plan,anchor\na,pro,2026-03-15\nb,pro,2026-03-16\n", 0);
     shop.run("plan unassign a --at 4000000000", 0);
-    let output = shop.import("key,plan,next_billing_anchor\na,pro,2026-04-01\nb,max,\nc,pro,2026-04-03\n", 0);
-    assert!(!output.contains("has lost"), "{output}");
-    for row in ["a,pro,2026-03-15T00:00:00,2096-", "b,max,2026-03-16T00:00:00,,", "c,pro,,,"] {
+    let output = shop.import("key,plan,next_billing_anchor\na,pro,2026-04-01\nb,max,\nc,pro,2026-04-03\n", 1);
+    assert!(output.contains("--no-anchor"), "{output}");
+    for row in ["a,pro,2026-03-15T00:00:00,2096-", "b,pro,2026-03-16T00:00:00,,"] {
         shop.says("plan members -o csv", row);
     }
 }

@@ -122,20 +122,20 @@ fn write_idempotency_fixture() {
     let settle = ShardCommand::Settle { receipt: receipt(1), at, ttl, charges: charges(), actual };
     let refund = ShardCommand::Refund { receipt: receipt(0), at, charges: charges() };
     let denied =
-        ShardCommand::CheckWithLimits { check: check.clone(), limits: vec![Some(1)], ttl: None, windows: Vec::new() };
+        ShardCommand::from_check(check.clone(), quorate_core::CheckKind::Check, &[quorate_core::LimitOptions { limit: Some(1), ..Default::default() }]);
     let commands = [
         ShardCommand::Check(check.clone()).once(token(1, Retention::Key)),
-        ShardCommand::Reserve { check, ttl }.once(token(2, Retention::KeyUntil(until))),
+        ShardCommand::reserve(check, ttl).once(token(2, Retention::KeyUntil(until))),
         denied.once(token(3, Retention::Key)),
         ShardCommand::Adjust { policy, key, units: 5, window: None }.once(token(4, Retention::Key)),
         refund.once(token(5, Retention::Handle(until))),
         settle.once(token(6, Retention::Handle(until))),
         Some(ShardCommand::claim(token(7, Retention::Key))),
     ];
-    let batch = ShardEntry::batch(ShardVersion::ESCROW, at, [CommandList::of(commands.into_iter().flatten())]);
+    let batch = ShardEntry::batch(ShardVersion::V3, at, [CommandList::of(commands.into_iter().flatten())]);
     write(
         IDEMPOTENCY_FIXTURE,
-        &[ShardEntry::Upgrade(ShardVersion::ESCROW), ShardEntry::Policies { stamp: at, change }, batch],
+        &[ShardEntry::Upgrade(ShardVersion::V3), ShardEntry::Policies { stamp: at, change }, batch],
     );
 }
 
@@ -200,9 +200,9 @@ fn write_shares_fixture() {
         [ShardCommand::Bounds(Bounds { keys: 9, ..Bounds::default() })].into_iter().chain((2..12).map(check));
     let commands = CommandList::of(keyed.into_iter().chain(commands));
     let log = [
-        ShardEntry::Upgrade(ShardVersion::SHARES),
+        ShardEntry::Upgrade(ShardVersion::V4),
         ShardEntry::Policies { stamp, change },
-        ShardEntry::batch(ShardVersion::SHARES, stamp, [commands]),
+        ShardEntry::batch(ShardVersion::V4, stamp, [commands]),
         ShardEntry::OpenEscrowFor { stamp, policies: vec![policy] },
         ShardEntry::Forfeit { stamp },
         ShardEntry::OpenEscrowFor { stamp, policies: vec![PolicyId(2)] },
@@ -244,10 +244,10 @@ fn write_splits_fixture() {
     (options.home, options.layout) = (Some(9), 5);
     let claim = ShardCommand::claim(IdempotencyKey::new([7; 16], [8; 16], Retention::Key)).with_record_options(options);
     let log = [
-        ShardEntry::Upgrade(ShardVersion::SHARES),
+        ShardEntry::Upgrade(ShardVersion::V4),
         ShardEntry::Policies { stamp, change: replacement(&PolicyDefs::new(PolicyVersion(1), [window])) },
         ShardEntry::batch(
-            ShardVersion::SHARES,
+            ShardVersion::V4,
             stamp,
             [CommandList::of([claim].into_iter().chain((0..200).map(check)))],
         ),
@@ -283,7 +283,7 @@ fn write_plans_fixture() {
     };
     let (policy, day) = (PolicyId(1), |day| Stamp(day * DAY_US));
     let batch =
-        |at, commands: Vec<ShardCommand>| ShardEntry::batch(ShardVersion::SHARES, day(at), [CommandList::of(commands)]);
+        |at, commands: Vec<ShardCommand>| ShardEntry::batch(ShardVersion::V4, day(at), [CommandList::of(commands)]);
     let add = |key, units| {
         let text = subject::key_text(key);
         ShardCommand::Adjust { policy, key: subject::fingerprint(0, key), units, window: None }
@@ -298,7 +298,7 @@ fn write_plans_fixture() {
     let anchored =
         ShardCommand::SetOverride { policy, key: subject::fingerprint(0, 2), value: value.into(), top_up: false };
     let log = [
-        ShardEntry::Upgrade(ShardVersion::SHARES),
+        ShardEntry::Upgrade(ShardVersion::V4),
         ShardEntry::Policies { stamp: day(0), change: policies(1, text) },
         batch(1, vec![assign(0, "pro", anchor("1970-02-15T00:00:00Z")), assign(1, "max", None), anchored]),
         batch(2, vec![add(0, 70), add(1, 50), add(2, 2)]),
@@ -332,17 +332,17 @@ fn write_supplied_fixture() {
     let defs = policy::file::parse_file(text, "fixture").expect("the file is valid").defs;
     let defs = PolicyDefs::new(PolicyVersion(1), (1..).zip(defs).map(|(id, def)| def.with_id(PolicyId(id))));
     let (stamp, window) = (Stamp(5), Some(Micros(1_000_000)));
-    let supplied = |policy: usize, limit, windows| {
+    let supplied = |policy: usize, limit, window| {
         let (id, key) = (PolicyId(policy as u32 + 1), subject::fingerprint(policy, 0));
         let check = Check { limits: [Limit { policy: id, key, cost: Cost::ONE }].into(), ..Check::default() };
-        ShardCommand::CheckWithLimits { check, limits: vec![limit], windows, ttl: None }
+        ShardCommand::from_check(check, CheckKind::Check, &[LimitOptions { limit, window, ..Default::default() }])
     };
     let adjust = ShardCommand::Adjust { policy: PolicyId(1), key: subject::fingerprint(0, 1), units: 3, window };
-    let early = ShardStep::new(stamp, CommandList::of([supplied(1, Some(50), Vec::new())]), true);
+    let early = ShardStep::new(stamp, CommandList::of([supplied(1, Some(50), None)]), true);
     let log = [
-        ShardEntry::Upgrade(ShardVersion::SHARES),
+        ShardEntry::Upgrade(ShardVersion::V4),
         ShardEntry::Policies { stamp, change: replacement(&defs) },
-        ShardEntry::batch(ShardVersion::SHARES, stamp, [CommandList::of([supplied(0, None, vec![window]), adjust])]),
+        ShardEntry::batch(ShardVersion::V4, stamp, [CommandList::of([supplied(0, None, window), adjust])]),
         ShardEntry::OpenEscrow { stamp },
         ShardEntry::escrowed(1, vec![early]),
         ShardEntry::Forfeit { stamp },
@@ -360,7 +360,7 @@ fn fractions_in_the_key_forfeits_fixture_outlast_the_policys_window() {
 #[test]
 #[ignore = "writes tests/fixtures/key-forfeits.tar.gz"]
 fn write_key_forfeits_fixture() {
-    let (stamp, version) = (Stamp(5), ShardVersion::KEY_FORFEITS);
+    let (stamp, version) = (Stamp(5), ShardVersion::V5);
     let install = |number, window: &str| {
         let text = format!(
             "[[policy]]\nname = 'e'\nalgorithm = 'fixed_window'\nlimit = 100\nwindow = '1d'\ncaller_limit = true\n\
@@ -415,13 +415,13 @@ fn write_requests_fixture() {
         let mut options = RecordOptions::new("token:shop");
         options.reserve = Some(ttl);
         edit(&mut options);
-        ShardEntry::batch(ShardVersion::SHARES, stamp, [CommandList::of([command.with_record_options(options)])])
+        ShardEntry::batch(ShardVersion::V4, stamp, [CommandList::of([command.with_record_options(options)])])
     };
     let log = [
-        ShardEntry::Upgrade(ShardVersion::SHARES),
+        ShardEntry::Upgrade(ShardVersion::V4),
         ShardEntry::Policies { stamp, change },
         entry(once(1), |_| {}),
-        ShardEntry::Upgrade(ShardVersion::REQUEST_IDS),
+        ShardEntry::Upgrade(ShardVersion::V5),
         entry(Resize { generation: 0, bounds: [10, 20_000, 30_000, 40_000] }.into(), |_| {}),
         entry(once(1), |_| {}),
         entry(once(2), |options| options.layout = 1),
@@ -492,9 +492,9 @@ fn write_floors_fixture() {
     let reserve = ShardCommand::from_check(check, CheckKind::Reserve(Micros(60_000_000)), &options);
     let block = ShardCommand::block(PolicyId(1), subject::fingerprint(0, 2), Micros(20_000_000));
     let log = [
-        ShardEntry::Upgrade(ShardVersion::FLOORS),
+        ShardEntry::Upgrade(ShardVersion::V5),
         ShardEntry::Policies { stamp: Stamp(0), change: replacement(&defs) },
-        ShardEntry::batch(ShardVersion::FLOORS, Stamp(0), [CommandList::of([reserve, block])]),
+        ShardEntry::batch(ShardVersion::V5, Stamp(0), [CommandList::of([reserve, block])]),
     ];
     write(FLOORS_FIXTURE, &log);
 }
@@ -516,7 +516,7 @@ fn write_removals_fixture() {
     let text = "policy = [{ name = 'shop-api', algorithm = 'fixed_window', limit = 10, calendar = 'day' }]
         plan = [{ name = 'pro', limits.shop-api = {} }]";
     let def = policy::file::parse_file(text, "fixture").expect("the file is valid").defs.remove(0);
-    let (stamp, version) = (Stamp(5), ShardVersion::SCOPED_REMOVALS);
+    let (stamp, version) = (Stamp(5), ShardVersion::V6);
     let cancel = |key, at: ChangeTime, pattern: &str| {
         let change = PlanChange::unassign(subject::key_text(key)).with_at(at).with_as_of(Stamp(2));
         subject::plan_command(change).with_patterns(&[pattern.to_owned(), "login".to_owned()])
@@ -551,7 +551,7 @@ fn lag_in_its_fixture_passes_to_a_child() {
 #[ignore = "writes tests/fixtures/lag.tar.gz"]
 fn write_lag_fixture() {
     let lag = TimeLag::between(Stamp(5), Stamp(DAY_US));
-    write(LAG_FIXTURE, &[ShardEntry::Upgrade(ShardVersion::TIME_LAG), ShardEntry::Lag(lag)]);
+    write(LAG_FIXTURE, &[ShardEntry::Upgrade(ShardVersion::V6), ShardEntry::Lag(lag)]);
 }
 
 /// The receipt of the reservation in [`ENDED_FIXTURE`].
@@ -670,7 +670,7 @@ fn rollbacks_in_their_fixture_return_the_refill() {
 #[test]
 #[ignore = "writes tests/fixtures/rollbacks.tar.gz"]
 fn write_rollbacks_fixture() {
-    let (version, policy, key) = (ShardVersion::ROLLBACKS, PolicyId(1), subject::fingerprint(0, 0));
+    let (version, policy, key) = (ShardVersion::V7, PolicyId(1), subject::fingerprint(0, 0));
     let bucket = AlgorithmDef::TokenBucket { capacity: 100, refill: Rate { units: 1, period: Micros(1_000) } };
     let change = replacement(&PolicyDefs::new(PolicyVersion(1), [PolicyDef::new("b", bucket).with_id(policy)]));
     let cost = |units| Cost::new(units).expect("the cost is valid");
@@ -707,7 +707,7 @@ fn attempt_entry(id: u8, step: AttemptStep) -> ShardEntry {
     };
     let mut options = RecordOptions::new("token:shop");
     options.attempt = Some(step);
-    ShardEntry::batch(ShardVersion::HOLDERS, Stamp(5), [CommandList::of([command.with_record_options(options)])])
+    ShardEntry::batch(ShardVersion::V7, Stamp(5), [CommandList::of([command.with_record_options(options)])])
 }
 
 #[test]
@@ -741,7 +741,7 @@ fn write_holders_fixture() {
         (3, AttemptStep::GiveUp(1)),
         (3, AttemptStep::Supersede(Stamp(5))),
     ];
-    let mut log = vec![ShardEntry::Upgrade(ShardVersion::HOLDERS), ShardEntry::Policies { stamp: Stamp(0), change }];
+    let mut log = vec![ShardEntry::Upgrade(ShardVersion::V7), ShardEntry::Policies { stamp: Stamp(0), change }];
     log.extend(steps.map(|(id, step)| attempt_entry(id, step)));
     write(HOLDERS_FIXTURE, &log);
 }

@@ -11,7 +11,7 @@ impl History {
     pub(super) fn erase(&mut self, tally: &mut Tally) {
         let key = self.random.up_to(KEYS as u64 - 1) as usize;
         let command = erase_command(key).with_force(true);
-        let erased = self.subject.shard().erasure(self.t(), &command).unwrap();
+        let erased = self.subject.shard().billing().erasure(self.t(), &command).unwrap();
         let Subscriber(before) = std::mem::replace(&mut self.subscribers[key], Subscriber::new(&key_text(key)));
         assert_eq!(erased.plan, before.assignment.map(|it| it.plan.to_string()));
         assert_eq!(erased.scheduled, before.scheduled.is_some());

@@ -51,14 +51,14 @@ impl History {
     /// Opens the escrow, of random policies if the version allows that, and forfeits it. Sometimes upgrades or restarts
     /// the shard in between.
     fn forfeit(&mut self, tally: &mut Tally) {
-        let is_per_key = self.version >= ShardVersion::SHARES;
+        let is_per_key = self.version.rules().shares;
         let named: Option<Vec<PolicyId>> = (is_per_key && !self.random.one_in(4))
             .then(|| self.policies.iter().map(|policy| policy.id).filter(|_| !self.random.one_in(4)).collect());
         self.trace.push(format!("{} open and forfeit {named:?}", self.now));
         self.subject.open_escrow(self.t(), named.clone());
         if !is_per_key && self.random.one_in(30) {
             tally.forfeits_across_upgrade += 1;
-            self.upgrade(ShardVersion::SHARES);
+            self.upgrade(ShardVersion::V4);
         }
         if self.random.one_in(8) {
             self.subject.restart();

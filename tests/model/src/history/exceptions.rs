@@ -89,7 +89,7 @@ impl History {
         if !self.has_operations || key.holds(&open.model) {
             return false;
         }
-        let is_below_6 = self.version < ShardVersion::CREDITS;
+        let is_below_6 = !self.version.rules().credits;
         if !key.is_void(&open.model) {
             // The bucket has been full since, so the key lacks nothing because of the charge.
             let is_replenished = key.lowerings_at_full_join() > open.exposure.lowerings;
@@ -134,12 +134,12 @@ impl History {
         if !before.preserves_charges_under(&model.rule()) {
             self.overrides_without_boundary.extend(own);
             let only_toggles_anchor = is_calendar && !voids_others && toggles_plan;
-            if only_toggles_anchor && self.version < ShardVersion::SUBSCRIPTIONS {
+            if only_toggles_anchor && !self.version.rules().subscriptions {
                 self.exposures(policy, key).for_each(|it| it.may_stay_refundable = true);
             }
             return;
         }
-        let is_affected = (ShardVersion::SUBSCRIPTIONS..ShardVersion::for_cluster(8)).contains(&self.version);
+        let is_affected = (ShardVersion::V5..ShardVersion::for_cluster(8)).contains(&self.version);
         let has_equal_anchor = is_affected && is_calendar && toggles_plan && own.is_none() && model.has_anchor();
         let shares_boundary = match own {
             Some(own) => self.overrides_without_boundary.contains(&own),

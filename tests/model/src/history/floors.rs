@@ -11,7 +11,7 @@ impl History {
     /// Gives checks floors and fixed parts, and sliding logs the caller's window. Adds blocks to the history's events. Call
     /// it after [`with_operations`](Self::with_operations).
     pub fn with_floors(mut self) -> Self {
-        self.upgrade(ShardVersion::FLOORS);
+        self.upgrade(ShardVersion::V5);
         self.has_floors = true;
         (0..self.policies.len()).for_each(|policy| self.install(policy));
         self
@@ -19,7 +19,7 @@ impl History {
 
     /// Adds the lifting of blocks to the history's events.
     pub fn with_unblocks(mut self) -> Self {
-        self.upgrade(ShardVersion::CREDITS);
+        self.upgrade(ShardVersion::V6);
         self.has_unblocks = true;
         self
     }

@@ -339,8 +339,8 @@ impl History {
 
     /// Raises the shard to a random version that has policy options, unless it already has one.
     fn allow_options(&mut self) {
-        if self.version < ShardVersion::ESCROW {
-            let version = self.random.pick(&[ShardVersion::ESCROW, ShardVersion::SHARES]);
+        if self.version < ShardVersion::V3 {
+            let version = self.random.pick(&[ShardVersion::V3, ShardVersion::V4]);
             self.upgrade(version);
         }
     }

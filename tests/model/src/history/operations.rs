@@ -173,17 +173,12 @@ impl History {
         let limit = Limit { policy: self.policies[policy].id, key: fingerprint(policy, key), cost: Cost::ONE };
         let check = Check { limits: [limit].into_iter().collect(), ..Check::default() };
         if !self.policies[policy].caller_limit {
-            let answer = self.operate(ShardCommand::CheckWithLimits {
-                check: check.clone(),
-                limits: vec![Some(1)],
-                ttl: None,
-                windows: Vec::new(),
-            });
+            let answer = self.operate(ShardCommand::from_check(check.clone(), quorate_core::CheckKind::Check, &[quorate_core::LimitOptions { limit: Some(1), ..Default::default() }]));
             assert_refused(&answer, reasons::NO_CALLER_LIMIT);
         }
         let model = &self.keys[policy][key];
         if (model.overridden().is_some() || model.assignment().is_some()) && self.kinds[policy] != Kind::LeakyBucket {
-            assert_refused(&self.operate(ShardCommand::Lease { check, ttl: Micros(1_000) }), reasons::LEASE_OVERRIDDEN);
+            assert_refused(&self.operate(ShardCommand::lease(check, Micros(1_000))), reasons::LEASE_OVERRIDDEN);
         }
     }
 

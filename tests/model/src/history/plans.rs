@@ -21,7 +21,7 @@ impl History {
     /// Adds plans, assignments, anchors and quarters. Call it after [`with_operations`](Self::with_operations).
     pub fn with_plans(mut self) -> Self {
         let version = match self.random.up_to(3) {
-            0 => ShardVersion::SHARES,
+            0 => ShardVersion::V4,
             1 => ShardVersion::for_cluster(7),
             _ => ShardVersion::NEWEST,
         };

@@ -12,7 +12,7 @@ use crate::subscriber::Subscriber;
 impl History {
     /// Adds scheduled changes, ends of periods and splits. Call it after [`with_plans`](Self::with_plans).
     pub fn with_subscriptions(mut self) -> Self {
-        self.upgrade(ShardVersion::SUBSCRIPTIONS);
+        self.upgrade(ShardVersion::V5);
         self.has_subscriptions = true;
         self
     }
@@ -77,7 +77,7 @@ impl History {
         let t = self.t();
         self.revisions[key] += 1;
         assert_eq!(self.operate(command.clone().into()), Answer::Undone((self.subscribers[key] != *before).into()));
-        assert_eq!(self.subject.shard().subscription(t, command), self.subscribers[key].0);
+        assert_eq!(self.subject.shard().billing().subscription(t, command), self.subscribers[key].0);
         (0..self.policies.len()).for_each(|policy| self.compare_key(policy, key));
         if let Some(next) = &self.subscribers[key].0.scheduled {
             self.waits.insert(0, next.at.0 - t.0);

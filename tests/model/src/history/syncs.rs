@@ -16,7 +16,7 @@ const REVISION_TTL_US: i64 = 3_600_000_000;
 impl History {
     /// Adds syncs and erasures. Call it after [`with_subscriptions`](Self::with_subscriptions).
     pub fn with_syncs(mut self) -> Self {
-        self.upgrade(ShardVersion::SYNC);
+        self.upgrade(ShardVersion::V6);
         self.has_syncs = true;
         self
     }

@@ -75,7 +75,7 @@ pub fn check_allowances(
     for (shard, refunds) in &results.bucket_refunds {
         let replay = &replays[shard];
         // After an upgrade, a client sends refunds until it learns of the new version.
-        let began_with_rollbacks = replay.policies.keys().all(|at| replay.version_at(*at) >= ShardVersion::ROLLBACKS);
+        let began_with_rollbacks = replay.policies.keys().all(|at| replay.version_at(*at).rules().rollbacks);
         for refund @ BucketRefund { at, receipt, key, charge, before } in refunds {
             let bound = replay.rollbacks.get(&(*at, *key)).copied();
             if bound.is_none() && !(began_with_rollbacks && denied.contains(&(*shard, *receipt))) {

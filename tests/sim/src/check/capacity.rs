@@ -156,7 +156,7 @@ impl Room {
         };
         let without_log = shard.policy_defs().iter().filter(|policy| !has_log(policy));
         Room {
-            has_shares: shard.version() >= ShardVersion::SHARES,
+            has_shares: shard.version().rules().shares,
             has_reserve: shard.bounds_generation() > 0,
             totals: totals.into(),
             held: shard.memory_shares().into_iter().map(|share| ((share.budget, share.owner), share.held)).collect(),

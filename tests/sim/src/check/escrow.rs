@@ -182,7 +182,7 @@ mod tests {
         last_time: 10,
         forfeited_at: Some(600_000),
         policies: None,
-        version: ShardVersion::SHARES,
+        version: ShardVersion::V4,
     };
 
     /// Returns the replay of a log whose only policy has an escrow of 3 units.

@@ -171,7 +171,7 @@ pub fn options_of(command: &ShardCommand) -> Vec<LimitOptions> {
 /// Returns the keys that `command` checks, corrects or resets.
 pub fn named_keys(command: &ShardCommand) -> Vec<(PolicyId, Fingerprint)> {
     match stand_in(command) {
-        ShardCommand::Check(check) | ShardCommand::Reserve { check, .. } => {
+        ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. } => {
             check.limits.iter().map(|limit| (limit.policy, limit.key)).collect()
         }
         ShardCommand::Refund { charges, .. } | ShardCommand::Settle { charges, .. } => {

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::{GroupId, Receipt, ShardCommand, ShardId};
+use quorate_core::{CheckKind, GroupId, Receipt, ShardCommand, ShardId};
 
 use super::never_twice::spans_shards;
 use super::observations::Observations;
@@ -75,7 +75,7 @@ fn check_logged(
     let is_same_kind = match (&op.call, executed) {
         (Call::Check(_) | Call::Acquire(_), Some((_, ShardCommand::Check(check)))) => !check.peek || may_be_peek,
         (Call::Peek(_), Some((_, ShardCommand::Check(check)))) => check.peek,
-        (Call::Reserve(_), Some((_, ShardCommand::Reserve { .. }))) => true,
+        (Call::Reserve(_), Some((_, ShardCommand::GeneralCheck { kind: CheckKind::Reserve(_), .. }))) => true,
         (Call::Reserve(_), Some((_, ShardCommand::Check(check)))) => check.peek && may_be_peek,
         _ => false,
     };

@@ -348,8 +348,7 @@ mod tests {
         let _installed =
             shard.apply_command(Term(1), Index(1), Stamp(1), &quorate_law::log_generator::install(&set(in_force)));
         let mut state = ControlState::default();
-        #[allow(deprecated, reason = "only the released API sets the policies of a state directly")]
-        state.set_catalog(set(agreed).stored());
+        state.replace_policies(set(agreed));
 
         let group = |id| Group { id, term: Term(1), index: Index(1) };
         let mut writer = Writer::begin(Vec::new(), &Head::default()).unwrap();

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use quorate_core::{Fingerprint, Index, Position, ShardCommand, ShardId, ShardVersion};
+use quorate_core::{CheckKind, Fingerprint, Index, Position, ShardCommand, ShardId, ShardVersion};
 use quorate_proto::v1::ended::Cause;
 use quorate_proto::{trailers, v1};
 use tonic::Code;
@@ -100,7 +100,7 @@ impl<'a> Once<'a> {
             for (position, (at, command)) in replay.executed.iter().filter(|(position, _)| replay.is_own(**position)) {
                 let mut execute = |key| once.executed.entry(key).or_default().push(((*shard, *position), *at));
                 match (command, replay.operations.get(position)) {
-                    (ShardCommand::Check(check) | ShardCommand::Reserve { check, .. }, _) if !check.peek => {
+                    (ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. }, _) if !check.peek => {
                         check.limits.iter().for_each(|limit| execute(limit.key));
                     }
                     (_, Some(ShardCommand::Adjust { key, .. })) => execute(*key),
@@ -225,7 +225,7 @@ impl<'a> Once<'a> {
         let stored_at = self.stored_at(request);
         let is_refused = |attempt: &&Attempt| match &attempt.reply {
             Some(Reply::Failed { code, reason, .. }) => {
-                (*code == Code::NotFound && attempt.cluster_version >= ShardVersion::SHARES.get())
+                (*code == Code::NotFound && attempt.cluster_version >= ShardVersion::V4.get())
                     || [trailers::IDEMPOTENCY_FULL, trailers::TABLE_FULL].contains(&reason.as_str())
             }
             _ => false,

@@ -33,7 +33,7 @@ impl Period {
         let is_covered = self.policies.as_ref().is_none_or(|named| named.contains(&policy));
         let size = policies.get(policy)?.escrow.filter(|_| is_covered)?;
         let has_caller_limits = policies.get(policy)?.caller_limit;
-        Some(Escrow { size, is_per_key: self.version >= ShardVersion::SHARES, has_caller_limits })
+        Some(Escrow { size, is_per_key: self.version.rules().shares, has_caller_limits })
     }
 }
 
@@ -116,15 +116,15 @@ mod tests {
     fn period_keeps_the_version_and_policies_of_its_opening() {
         let stamp = Stamp(10);
         let proposals = [
-            ShardEntry::Upgrade(ShardVersion::ESCROW),
+            ShardEntry::Upgrade(ShardVersion::V3),
             ShardEntry::OpenEscrow { stamp },
-            ShardEntry::Upgrade(ShardVersion::SHARES),
+            ShardEntry::Upgrade(ShardVersion::V4),
             ShardEntry::Forfeit { stamp },
             ShardEntry::OpenEscrowFor { stamp, policies: vec![PolicyId(2)] },
         ];
         let entry = |proposal| Entry { term: 1, proposal: Some(proposal), observed_at: 0 };
         let periods = find(&(1..).zip(proposals.map(entry)).collect());
         let found: Vec<_> = periods.into_iter().map(|period| (period.version, period.policies)).collect();
-        assert_eq!(found, [(ShardVersion::ESCROW, None), (ShardVersion::SHARES, Some(vec![PolicyId(2)]))]);
+        assert_eq!(found, [(ShardVersion::V3, None), (ShardVersion::V4, Some(vec![PolicyId(2)]))]);
     }
 }

@@ -88,7 +88,7 @@ impl Replay {
 
     /// Returns whether `command` checks a policy that is not in force at `position`.
     fn lacks_policy(&self, position: Position, command: &ShardCommand) -> bool {
-        let (ShardCommand::Check(check) | ShardCommand::Reserve { check, .. }) = command else { return false };
+        let (ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. }) = command else { return false };
         let policies = self.policies_at(position);
         check.limits.iter().any(|limit| policies.get(limit.policy).is_none())
     }
@@ -109,9 +109,9 @@ impl Replay {
         self.period_after(position.index.0).filter(|period| period.opened == position.index.0)
     }
 
-    /// Returns whether the shard had reached [`ShardVersion::SHARES`] at `position`.
+    /// Returns whether the shard had reached version 4 at `position`.
     pub fn has_shares_at(&self, position: Position) -> bool {
-        self.version_at(position) >= ShardVersion::SHARES
+        self.version_at(position).rules().shares
     }
 
     /// Returns the shard's version at `position`.
@@ -130,7 +130,7 @@ impl Replay {
     fn change_policies(&mut self, at: Position, now: i64, change: &PolicyChange, has_options: bool) {
         let old = self.policies_at(at);
         let Some(new) = changed(&old, change, has_options) else { return };
-        self.amended += u64::from(matches!(change, PolicyChange::Amend { .. }));
+        self.amended += u64::from(change.is_amendment());
         if new.version() > old.version() {
             self.executed.insert(at, (now, install(&new)));
             self.policies.insert(at, new);
@@ -299,26 +299,9 @@ fn deduplicate(
 
 /// Returns the result of `change`, or `None` if it amends another version than that of `old`. Unless it `has_options`,
 /// it removes all options.
-#[allow(deprecated, reason = "a change is logged in the stored form of its policies")]
 fn changed(old: &PolicyDefs, change: &PolicyChange, has_options: bool) -> Option<PolicyDefs> {
-    use quorate_core::{PolicyOptions, PolicySpec};
-    let (version, mut specs): (_, BTreeMap<PolicyId, PolicySpec>) = match change {
-        PolicyChange::Install(new) => (new.version, new.specs().map(|spec| (spec.id, spec)).collect()),
-        PolicyChange::Amend { amendment, options } if amendment.after == old.version() => {
-            let old = old.stored();
-            let options_of = |id| options.iter().find(|(of, _)| *of == id).map_or(old.options(id), |(_, new)| new);
-            let kept = old.policies.iter().filter(|policy| !amendment.gone.contains(&policy.id));
-            let specs = kept
-                .chain(&amendment.policies)
-                .map(|it| (it.id, PolicySpec::new(it.clone(), options_of(it.id).clone())));
-            (amendment.version, specs.collect())
-        }
-        _ => return None,
-    };
-    if !has_options {
-        specs.values_mut().for_each(|spec| spec.options = PolicyOptions::default());
-    }
-    Some(PolicyDefs::new(version, specs.into_values().map(Into::into)))
+    let new = change.result(old)?;
+    Some(if has_options { new } else { PolicyDefs::new(new.version(), new.iter().map(quorate_core::PolicyDef::basic)) })
 }
 
 #[cfg(test)]

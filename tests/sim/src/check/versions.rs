@@ -34,7 +34,7 @@ pub fn has_reached(seen: &Observations, group: GroupId, version: ShardVersion) -
     let proposals = newest_first.filter(|entry| entry.kind == EntryKind::Proposal as u8);
     // A child inherits its version, and may never log an entry that shows it.
     version == ShardVersion::FIRST
-        || (group.0 > SHARDS && version <= ShardVersion::SHARES)
+        || (group.0 > SHARDS && version <= ShardVersion::V4)
         || proposals.filter_map(|entry| ShardEntry::decode(&entry.payload).ok()).any(|entry| entry.version() >= version)
 }
 

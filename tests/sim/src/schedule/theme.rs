@@ -254,13 +254,13 @@ impl Theme {
     pub(super) fn oldest_version(self) -> ShardVersion {
         match self {
             Theme::Floods | Theme::CrashLoop | Theme::Splits | Theme::SplitRaces | Theme::FullSplits => {
-                ShardVersion::SHARES
+                ShardVersion::V4
             }
             Theme::Escrow | Theme::Leases | Theme::HandOvers | Theme::Operations | Theme::Restores => {
-                ShardVersion::ESCROW
+                ShardVersion::V3
             }
-            Theme::Billing => ShardVersion::SUBSCRIPTIONS,
-            Theme::Credits => ShardVersion::PARTIAL_VOIDS,
+            Theme::Billing => ShardVersion::V5,
+            Theme::Credits => ShardVersion::V7,
             Theme::Service => ShardVersion::NEWEST,
             _ => ShardVersion::FIRST,
         }

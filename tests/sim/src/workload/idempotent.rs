@@ -232,7 +232,7 @@ impl IdempotentCalls {
         let arrived = self.delayed.extract_if(.., |_, due| due.is_some_and(|due| due <= now)).next();
         let (request, call) = match arrived {
             Some((request, _)) => (request, self.requests[request].draw_send(random, false)),
-            None => self.draw(random, mix, cluster_version >= ShardVersion::REQUEST_IDS.get()),
+            None => self.draw(random, mix, cluster_version >= ShardVersion::V5.get()),
         };
         let (reply, is_replayed, started_at, ended_at) = (None, false, now, i64::MAX);
         self.attempts.push(Attempt {

@@ -82,7 +82,7 @@ impl World {
     fn flood_handles(&mut self, random: &mut SmallRng) {
         let Some((machine_id, node)) = self.random_node(random) else { return };
         let records = [Records::Grants, Records::None, Records::Denials, Records::None][self.options.seed as usize % 4];
-        let has_ids = node.state().is_some_and(|state| state.cluster_version >= ShardVersion::REQUEST_IDS.get());
+        let has_ids = node.state().is_some_and(|state| state.cluster_version >= ShardVersion::V5.get());
         let round = self.shared.observer.observations().flood.next_round(random, records, has_ids);
         for reservation in round {
             let (observer, limits) = (self.shared.observer.clone(), node.limits());

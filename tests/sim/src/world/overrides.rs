@@ -40,7 +40,7 @@ impl World {
         let random = &mut SmallRng::seed_from_u64(self.options.seed << 32 ^ self.now as u64);
         let Some((machine_id, node)) = self.random_node(random).filter(|_| self.is_under_load()) else { return };
         // Below version 5, a forfeited fraction does not follow its key.
-        let moves_fractions = self.plan.mix.operations && self.plan.release >= ShardVersion::KEY_FORFEITS.get();
+        let moves_fractions = self.plan.mix.operations && self.plan.release >= ShardVersion::V5.get();
         let request = match self.plan.workload {
             Workload::Flood => flood::draw_ban(random),
             // One override takes all the bytes of such a small shard, so most of the time there is none.

@@ -29,7 +29,7 @@ impl World {
     pub(super) fn restore(&mut self, backup: &Backup, committed: Committed) {
         // A restore rewrites the records of handles from before version 4, so the log no longer determines the state.
         // The checkers need that state to know what a full shard refused.
-        let is_rewritten = self.plan.release < ShardVersion::SHARES.get();
+        let is_rewritten = self.plan.release < ShardVersion::V4.get();
         if self.plan.idempotent_calls().is_none() || (is_rewritten && self.plan.state_bytes().is_some()) {
             return;
         }

@@ -12,7 +12,6 @@ use crate::limit::verdict::{LimitStatus, Verdict};
 use crate::limit::{EffectiveLimit, State, UsageRecord};
 use crate::policy::Mode;
 use crate::units::{Micros, Stamp};
-use crate::version::ShardVersion;
 
 impl State {
     pub(crate) fn wallet(&self) -> Option<&Wallet> {
@@ -62,7 +61,7 @@ impl EffectiveLimit<'_> {
 
     /// Returns the format in which the shard writes the wallets that it changes.
     pub(crate) fn wallet_format(&self) -> Format {
-        if self.version >= ShardVersion::PARTIAL_VOIDS { Format::Version7 } else { Format::Version6 }
+        if self.version.rules().partial_voids { Format::Version7 } else { Format::Version6 }
     }
 
     /// Returns the key's wallet for a change, if it has one.

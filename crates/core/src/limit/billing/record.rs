@@ -117,7 +117,7 @@ impl UsageRecord {
     /// Returns the bytes that a charge must find space for, because ending its window cannot fail. Spending credits never
     /// fails for memory.
     pub(crate) fn growth(&self, version: ShardVersion) -> u64 {
-        let can_drop = version >= ShardVersion::YIELDING_TOTALS && self.has_spare_total();
+        let can_drop = version.rules().yielding_totals && self.has_spare_total();
         if self.ended.len() > caps::INCLUDED_WINDOWS && self.wallet().is_none() && !can_drop {
             caps::ENDED_WINDOW_BYTES
         } else {

@@ -226,11 +226,6 @@ impl Calendar {
         Calendar::with_rules(period, self.timezone(), self.rules()).expect("the zone was valid before")
     }
 
-    /// Returns whether the calendar has an anchor or quarters, which need shard version 4.
-    pub(crate) fn needs_version_4(&self) -> bool {
-        self.anchor.is_some() || self.period() == Period::Quarter
-    }
-
     /// Returns the length of the windows.
     pub fn period(&self) -> Period {
         self.parts.period

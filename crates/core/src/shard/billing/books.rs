@@ -5,9 +5,9 @@
 
 use super::credits::{CreditLot, KeyCredits, ROWS_PER_LOT};
 use super::listing::{Cursor, Page, WindowUsage};
+use crate::shard::billing::Billing;
 use crate::ids::PolicyId;
 use crate::limit::billing::wallet::Wallet;
-use crate::shard::Shard;
 use crate::units::Stamp;
 
 /// One key's lots, debt and totals under one policy, at one instant.
@@ -47,16 +47,16 @@ impl ResetTotal {
     }
 }
 
-impl Shard {
+impl Billing<'_> {
     /// Lists the books of at most `max_keys` keys that `policy` has recorded, at `stamp` (or at the shard's time, if later).
-    pub fn books(&self, stamp: Stamp, policy: PolicyId, from: Cursor, max_keys: usize) -> Page<KeyBooks> {
-        let t = self.time_at(stamp);
-        self.list_records(t, policy, from, max_keys, |items, resolved, state, record| {
+    pub fn books(self, stamp: Stamp, policy: PolicyId, from: Cursor, max_keys: usize) -> Page<KeyBooks> {
+        let t = self.shard.time_at(stamp);
+        self.shard.list_records(t, policy, from, max_keys, |items, resolved, state, record| {
             let wallet = record.wallet();
             let key = String::from_utf8_lossy(&record.name).into_owned();
             let lots = wallet.map(|wallet| CreditLot::all(wallet, t)).unwrap_or_default();
             let resets = wallet.map(ResetTotal::all).unwrap_or_default();
-            let totals = Vec::from_iter(self.windows(resolved, state, &record.name, t).filter(|it| it.used > 0));
+            let totals = Vec::from_iter(self.shard.windows(resolved, state, &record.name, t).filter(|it| it.used > 0));
             let rows = 1 + ROWS_PER_LOT * lots.len() + totals.len() + resets.len();
             let credits = KeyCredits { key, balance: state.balance(t), lots };
             items.push(KeyBooks { credits, at: t, debt: wallet.map_or(0, Wallet::debt), totals, resets });

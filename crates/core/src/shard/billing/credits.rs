@@ -1,6 +1,7 @@
 //! Adds and voids lots of credits, and lists balances.
 
 use super::listing::{Cursor, Page};
+use crate::shard::billing::Billing;
 use crate::answer::{Decision, LimitAnswer, Refusal};
 use crate::command::{Credit, Expiry};
 use crate::ids::{PolicyId, Position};
@@ -152,32 +153,6 @@ impl Shard {
         Decision::single(answer, self.policy_version())
     }
 
-    /// Returns a key's balance and lots at `stamp` (or at the shard's time, if later). `text` is the key's. Returns `None` if
-    /// the policy is not installed, or a split has moved the key.
-    pub fn key_credits(&self, stamp: Stamp, policy: PolicyId, key: Fingerprint, text: &str) -> Option<KeyCredits> {
-        let t = self.time_at(stamp);
-        let state = self.keys.stored_state(&self.keys.resolve_key_at(policy, key, t).ok()?, t);
-        let lots = state.wallet().map(|wallet| CreditLot::all(wallet, t)).unwrap_or_default();
-        Some(KeyCredits { key: text.to_owned(), balance: state.balance(t), lots })
-    }
-
-    /// Returns the expiry of a key's lot, if it has both.
-    #[doc(hidden)]
-    pub fn lot_expiry(&self, policy: PolicyId, key: Fingerprint, id: &str) -> Option<Stamp> {
-        let state = self.keys.stored_state(&self.keys.resolve_key(policy, key).ok()?, self.stamp());
-        Some(state.wallet()?.lot(id)?.expires).filter(|expires| *expires != NEVER)
-    }
-
-    /// Lists the balances of at most `max_keys` keys that have a debt, or a lot whose ID is still kept.
-    pub fn balances(&self, stamp: Stamp, policy: PolicyId, from: Cursor, max_keys: usize) -> Page<KeyCredits> {
-        self.list_wallets(self.time_at(stamp), policy, from, max_keys, |_, _| Vec::new())
-    }
-
-    /// Like [`balances`](Self::balances), with each key's lots.
-    pub fn lots(&self, stamp: Stamp, policy: PolicyId, from: Cursor, max_keys: usize) -> Page<KeyCredits> {
-        self.list_wallets(self.time_at(stamp), policy, from, max_keys, CreditLot::all)
-    }
-
     fn list_wallets(
         &self,
         t: Stamp,
@@ -193,5 +168,32 @@ impl Shard {
             items.push(KeyCredits { key, balance: wallet.balance(t), lots });
             rows
         })
+    }
+}
+
+impl Billing<'_> {
+    /// Returns a key's balance and lots at `stamp` (or at the shard's time, if later). `text` is the key's. Returns `None` if
+    /// the policy is not installed, or a split has moved the key.
+    pub fn key_credits(self, stamp: Stamp, policy: PolicyId, key: Fingerprint, text: &str) -> Option<KeyCredits> {
+        let t = self.shard.time_at(stamp);
+        let state = self.shard.keys.stored_state(&self.shard.keys.resolve_key_at(policy, key, t).ok()?, t);
+        let lots = state.wallet().map(|wallet| CreditLot::all(wallet, t)).unwrap_or_default();
+        Some(KeyCredits { key: text.to_owned(), balance: state.balance(t), lots })
+    }
+
+    /// Returns the expiry of a key's lot, if it has both.
+    pub fn lot_expiry(self, policy: PolicyId, key: Fingerprint, id: &str) -> Option<Stamp> {
+        let state = self.shard.keys.stored_state(&self.shard.keys.resolve_key(policy, key).ok()?, self.shard.stamp());
+        Some(state.wallet()?.lot(id)?.expires).filter(|expires| *expires != NEVER)
+    }
+
+    /// Lists the balances of at most `max_keys` keys that have a debt, or a lot whose ID is still kept.
+    pub fn balances(self, stamp: Stamp, policy: PolicyId, from: Cursor, max_keys: usize) -> Page<KeyCredits> {
+        self.shard.list_wallets(self.shard.time_at(stamp), policy, from, max_keys, |_, _| Vec::new())
+    }
+
+    /// Like [`balances`](Self::balances), with each key's lots.
+    pub fn lots(self, stamp: Stamp, policy: PolicyId, from: Cursor, max_keys: usize) -> Page<KeyCredits> {
+        self.shard.list_wallets(self.shard.time_at(stamp), policy, from, max_keys, CreditLot::all)
     }
 }

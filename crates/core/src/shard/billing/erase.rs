@@ -6,6 +6,7 @@
 use wildmatch::WildMatch;
 
 use super::member::Transition;
+use crate::shard::billing::Billing;
 use crate::answer::Refusal;
 use crate::command::Erase;
 use crate::ids::{PolicyId, Position};
@@ -58,31 +59,10 @@ impl Erased {
 }
 
 impl Shard {
-    /// Returns what `command` would remove with `force` at `stamp` (or at the shard's time, if later).
-    ///
-    /// # Errors
-    /// Fails if the key is too long, or a split has moved it.
-    pub fn erasure(&self, stamp: Stamp, command: &Erase) -> Result<Erased, Refusal> {
-        self.check_named_key(&command.removal)?;
-        if !self.keys.owns(command.removal.fingerprint()) {
-            return Err(MOVED);
-        }
-        let t = self.time_at(stamp);
-        let policies = self.stored_limits(command, t).into_iter().filter_map(|resolved| self.held(&resolved, t));
-        let mut erased = Erased { policies: policies.collect(), ..Erased::default() };
-        erased.policies.sort_by(|one, other| one.policy.cmp(&other.policy));
-        let member = self.member_at(&command.removal, t);
-        if member.is_in_scope(&command.removal.patterns, self.policy_defs()) {
-            erased.plan = member.current().map(|assignment| assignment.plan.to_string());
-            erased.scheduled = member.subscription().scheduled.is_some();
-        }
-        Ok(erased)
-    }
-
     /// Executes the command at `position`. Returns whether there was anything to report.
     pub(in crate::shard) fn erase(&mut self, command: &Erase, position: Position) -> Result<bool, Refusal> {
         let (removal, t) = (&command.removal, self.stamp());
-        let erased = self.erasure(t, command)?;
+        let erased = self.billing().erasure(t, command)?;
         if erased.needs_force() && !command.force {
             return Err(Refusal::Invalid(reasons::ERASE_NEEDS_FORCE));
         }
@@ -104,7 +84,7 @@ impl Shard {
                 self.keys.remove(Key { fingerprint: command.fingerprint_under(policy), policy });
             }
         }
-        debug_assert_eq!(self.erasure(t, command), Ok(Erased::default()), "an erasure has left something");
+        debug_assert_eq!(self.billing().erasure(t, command), Ok(Erased::default()), "an erasure has left something");
         Ok(erased != Erased::default())
     }
 
@@ -154,5 +134,28 @@ impl Shard {
         if origin.is_some() {
             self.keys.remove(key);
         }
+    }
+}
+
+impl Billing<'_> {
+    /// Returns what `command` would remove with `force` at `stamp` (or at the shard's time, if later).
+    ///
+    /// # Errors
+    /// Fails if the key is too long, or a split has moved it.
+    pub fn erasure(self, stamp: Stamp, command: &Erase) -> Result<Erased, Refusal> {
+        self.shard.check_named_key(&command.removal)?;
+        if !self.shard.keys.owns(command.removal.fingerprint()) {
+            return Err(MOVED);
+        }
+        let t = self.shard.time_at(stamp);
+        let policies = self.shard.stored_limits(command, t).into_iter().filter_map(|resolved| self.shard.held(&resolved, t));
+        let mut erased = Erased { policies: policies.collect(), ..Erased::default() };
+        erased.policies.sort_by(|one, other| one.policy.cmp(&other.policy));
+        let member = self.shard.member_at(&command.removal, t);
+        if member.is_in_scope(&command.removal.patterns, self.shard.policy_defs()) {
+            erased.plan = member.current().map(|assignment| assignment.plan.to_string());
+            erased.scheduled = member.subscription().scheduled.is_some();
+        }
+        Ok(erased)
     }
 }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use super::assignments::place;
+use crate::shard::billing::Billing;
 use crate::caps;
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
@@ -102,32 +103,6 @@ impl WindowUsage {
 }
 
 impl Shard {
-    /// Returns a key's ended and closing windows, oldest first, and then its running one, at `stamp` (or at the shard's time, if
-    /// later). `text` is the key's. Returns `None` if the policy is not installed, or a split has moved the key.
-    pub fn key_usage(&self, stamp: Stamp, policy: PolicyId, key: Fingerprint, text: &[u8]) -> Option<Vec<WindowUsage>> {
-        let t = self.time_at(stamp);
-        let resolved = self.keys.resolve_key_at(policy, key, t).ok()?;
-        let text: Arc<[u8]> = text.into();
-        let mut state = self.keys.stored_state(&resolved, t);
-        // Only a record sets a total aside, and an unused key must show the window in which its first charge would count.
-        if self.keys.tracks_totals() && state.record().is_none() {
-            state.to_mut().annotate().record = Some(UsageRecord::new(Arc::clone(&text)));
-            self.keys.effective(&resolved).track(state.to_mut(), t);
-        }
-        Some(self.windows(&resolved, &state, &text, t).collect())
-    }
-
-    /// Lists the windows with usage of the keys that `policy` has recorded, at `stamp` (or at the shard's time, if later).
-    /// All windows of a key are on one page, and a page has at most `max_keys` keys.
-    pub fn recorded_usage(&self, stamp: Stamp, policy: PolicyId, from: Cursor, max_keys: usize) -> Page<WindowUsage> {
-        let t = self.time_at(stamp);
-        self.list_records(t, policy, from, max_keys, |items, resolved, state, record| {
-            let before = items.len();
-            items.extend(self.windows(resolved, state, &record.name, t).filter(|window| window.used > 0));
-            items.len() - before
-        })
-    }
-
     /// Returns a page of the items that `add` makes of at most `max_keys` recorded keys of `policy`. `add` returns the
     /// number of rows that its items count as.
     pub(in crate::shard) fn list_records<T>(
@@ -171,17 +146,46 @@ impl Shard {
         ended.map(|(window, owed)| WindowUsage::new(key, window.clone(), owed, true)).chain(running)
     }
 
+}
+
+impl<'a> Billing<'a> {
+    /// Returns a key's ended and closing windows, oldest first, and then its running one, at `stamp` (or at the shard's time, if
+    /// later). `text` is the key's. Returns `None` if the policy is not installed, or a split has moved the key.
+    pub fn key_usage(self, stamp: Stamp, policy: PolicyId, key: Fingerprint, text: &[u8]) -> Option<Vec<WindowUsage>> {
+        let t = self.shard.time_at(stamp);
+        let resolved = self.shard.keys.resolve_key_at(policy, key, t).ok()?;
+        let text: Arc<[u8]> = text.into();
+        let mut state = self.shard.keys.stored_state(&resolved, t);
+        // Only a record sets a total aside, and an unused key must show the window in which its first charge would count.
+        if self.shard.keys.tracks_totals() && state.record().is_none() {
+            state.to_mut().annotate().record = Some(UsageRecord::new(Arc::clone(&text)));
+            self.shard.keys.effective(&resolved).track(state.to_mut(), t);
+        }
+        Some(self.shard.windows(&resolved, &state, &text, t).collect())
+    }
+
+    /// Lists the windows with usage of the keys that `policy` has recorded, at `stamp` (or at the shard's time, if later).
+    /// All windows of a key are on one page, and a page has at most `max_keys` keys.
+    pub fn recorded_usage(self, stamp: Stamp, policy: PolicyId, from: Cursor, max_keys: usize) -> Page<WindowUsage> {
+        let t = self.shard.time_at(stamp);
+        self.shard.list_records(t, policy, from, max_keys, |items, resolved, state, record| {
+            let before = items.len();
+            items.extend(self.shard.windows(resolved, state, &record.name, t).filter(|window| window.used > 0));
+            items.len() - before
+        })
+    }
+
     /// Lists at most `max` assignments, of one plan or of all.
-    pub fn assignments(&self, plan: Option<&str>, from: Cursor, max: usize) -> Page<Assignment> {
+    pub fn assignments(self, plan: Option<&str>, from: Cursor, max: usize) -> Page<Assignment> {
         let Page { items, next } = self.subscriptions(plan, from, max);
         let assignments = items.into_iter().filter_map(|it| it.assignment);
         Page { items: assignments.filter(|it| plan.is_none_or(|plan| *plan == *it.plan)).collect(), next }
     }
 
     /// Lists at most `max` keys that have a plan or are scheduled to get one: `plan`, or any.
-    pub fn subscriptions(&self, plan: Option<&str>, from: Cursor, max: usize) -> Page<Subscription> {
+    pub fn subscriptions(self, plan: Option<&str>, from: Cursor, max: usize) -> Page<Subscription> {
         let mut items = Vec::new();
-        let table = &self.keys.assignments;
+        let table = &self.shard.keys.assignments;
         if plan.is_some_and(|plan| !table.sizes().contains_key(plan) && !table.scheduled().contains_key(plan)) {
             return Page { items, next: None };
         }
@@ -189,8 +193,8 @@ impl Shard {
             if items.len() >= max.max(1) || examined >= caps::KEYS_PER_PAGE {
                 return Page { items, next: Some(Cursor(place(id))) };
             }
-            let subscription = member.clone().at(self.stamp()).subscription();
-            if self.keys.owns(id) && subscription.plans().any(|name| plan.is_none_or(|plan| plan == name)) {
+            let subscription = member.clone().at(self.shard.stamp()).subscription();
+            if self.shard.keys.owns(id) && subscription.plans().any(|name| plan.is_none_or(|plan| plan == name)) {
                 items.push(subscription);
             }
         }
@@ -199,12 +203,12 @@ impl Shard {
 
     /// Like [`plan_sizes`](Self::plan_sizes), for the plans that scheduled changes name. Both lag behind a change that is due
     /// until its key is used or swept.
-    pub fn scheduled_plan_sizes(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.keys.assignments.scheduled().iter().map(|(plan, keys)| (&**plan, *keys))
+    pub fn scheduled_plan_sizes(self) -> impl Iterator<Item = (&'a str, u64)> {
+        self.shard.keys.assignments.scheduled().iter().map(|(plan, keys)| (&**plan, *keys))
     }
 
     /// Returns the number of keys of each plan that has any. It includes [foreign keys](Self::has_foreign_keys).
-    pub fn plan_sizes(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.keys.assignments.sizes().iter().map(|(plan, keys)| (&**plan, *keys))
+    pub fn plan_sizes(self) -> impl Iterator<Item = (&'a str, u64)> {
+        self.shard.keys.assignments.sizes().iter().map(|(plan, keys)| (&**plan, *keys))
     }
 }

@@ -19,3 +19,18 @@ pub(crate) mod preview;
 mod recording;
 mod scoped_removals;
 mod tag_index;
+
+use super::Shard;
+
+/// Read access to a shard's plans, recorded usage and credits.
+#[derive(Clone, Copy, Debug)]
+pub struct Billing<'a> {
+    pub(in crate::shard) shard: &'a Shard,
+}
+
+impl Shard {
+    /// Returns read access to the plans, the recorded usage and the credits.
+    pub fn billing(&self) -> Billing<'_> {
+        Billing { shard: self }
+    }
+}

@@ -129,7 +129,7 @@ pub(in crate::shard) fn get_timeline(
     version: ShardVersion,
 ) -> Result<Timeline, DecodeError> {
     let [as_of, scheduled_as_of, forget_at] = [get_time(from)?, get_time(from)?, get_time(from)?];
-    let later = if version >= ShardVersion::SYNC { HAS_SCOPED | HAS_REVISION | IS_SYNCED } else { 0 };
+    let later = if version >= ShardVersion::V6 { HAS_SCOPED | HAS_REVISION | IS_SYNCED } else { 0 };
     let flags = from.flags(HAS_SCHEDULED | later, "a timeline's flags")?;
     let scheduled = (flags & HAS_SCHEDULED != 0).then(|| get_transition(from, key)).transpose()?;
     let scheduled = scheduled.map(|next| Transition { is_synced: flags & IS_SYNCED != 0, ..next });

@@ -23,13 +23,6 @@ impl Transition {
 }
 
 impl Shard {
-    /// Returns the assignment that `change` would replace. A key that a split has moved has none.
-    pub fn assignment_before(&self, change: &Assign) -> Option<&Assignment> {
-        let id = Some(change.fingerprint()).filter(|id| self.keys.owns(*id))?;
-        let member = self.keys.assignments.get(id)?;
-        member.scheduled().filter(|next| next.at <= self.stamp()).map_or(member.current(), |next| next.target.real())
-    }
-
     /// Executes the command at `position`. Returns whether the key's assignment or its scheduled change is now another.
     pub(in crate::shard) fn assign(&mut self, command: &Assign, position: Position) -> Result<bool, Refusal> {
         let (id, t) = (command.fingerprint(), self.stamp());

@@ -1,6 +1,7 @@
 //! Foresees the effects of a change of a key's plan, for dry runs and warnings.
 
 use super::member::{Member, Transition};
+use crate::shard::billing::Billing;
 use crate::answer::Refusal;
 use crate::command::{Assign, AssignKind};
 use crate::ids::PolicyId;
@@ -38,31 +39,6 @@ pub enum OrderWarning {
 }
 
 impl Shard {
-    /// Returns the subscription of the key of `command` at `stamp` (or at the shard's time, if later).
-    pub fn subscription(&self, stamp: Stamp, command: &Assign) -> Subscription {
-        self.member_at(command, self.time_at(stamp)).subscription()
-    }
-
-    /// Returns what `command` would do at `stamp` (or at the shard's time, if later), or why it would be refused.
-    #[doc(hidden)]
-    pub fn preview(&self, stamp: Stamp, command: &Assign) -> Result<AssignPreview, Refusal> {
-        self.preview_with_warning(stamp, command).0
-    }
-
-    /// Like [`preview`](Self::preview), with the warning, if any, about the command's order. A refused command can have one too.
-    #[doc(hidden)]
-    pub fn preview_with_warning(
-        &self,
-        stamp: Stamp,
-        command: &Assign,
-    ) -> (Result<AssignPreview, Refusal>, Option<OrderWarning>) {
-        let t = self.time_at(stamp);
-        let before = self.member_at(command, t);
-        let after = self.member_after(command, &before, t);
-        let warning = order_warning(command, &before, after.as_ref().ok(), t);
-        (after.and_then(|after| self.preview_change(command, &before, &after.at(t), t)), warning)
-    }
-
     fn preview_change(
         &self,
         command: &Assign,
@@ -114,6 +90,31 @@ impl Shard {
             }
         }
         Ok(preview)
+    }
+}
+
+impl Billing<'_> {
+    /// Returns the subscription of the key of `command` at `stamp` (or at the shard's time, if later).
+    pub fn subscription(self, stamp: Stamp, command: &Assign) -> Subscription {
+        self.shard.member_at(command, self.shard.time_at(stamp)).subscription()
+    }
+
+    /// Returns what `command` would do at `stamp` (or at the shard's time, if later), or why it would be refused.
+    pub fn preview(self, stamp: Stamp, command: &Assign) -> Result<AssignPreview, Refusal> {
+        self.preview_with_warning(stamp, command).0
+    }
+
+    /// Like [`preview`](Self::preview), with the warning, if any, about the command's order. A refused command can have one too.
+    pub fn preview_with_warning(
+        self,
+        stamp: Stamp,
+        command: &Assign,
+    ) -> (Result<AssignPreview, Refusal>, Option<OrderWarning>) {
+        let t = self.shard.time_at(stamp);
+        let before = self.shard.member_at(command, t);
+        let after = self.shard.member_after(command, &before, t);
+        let warning = order_warning(command, &before, after.as_ref().ok(), t);
+        (after.and_then(|after| self.shard.preview_change(command, &before, &after.at(t), t)), warning)
     }
 }
 

@@ -128,7 +128,7 @@ impl PlanHistory {
             last.forfeited.is_zero()
                 && last.fraction.ppm_at(t) == 0
                 && last.policy.algorithm_for(key).has_same_pace(&algorithm)
-                && (keeps_anchors || version < ShardVersion::KEY_FORFEITS)
+                && (keeps_anchors || !version.rules().key_forfeits)
         };
         match algorithm {
             AlgorithmDef::FixedWindow { .. } | AlgorithmDef::CalendarWindow { .. }

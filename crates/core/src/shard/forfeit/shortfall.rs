@@ -27,7 +27,7 @@ pub struct ForfeitStatus {
 
 impl Shard {
     /// Returns whether a leader may open the escrow of `policy` at `stamp`. It may not if the policy has none, or from
-    /// [`ShardVersion::SHARES`](crate::ShardVersion::SHARES) on while forfeits have left its unused keys short of more
+    /// version 4 on while forfeits have left its unused keys short of more
     /// than two escrows, or with nothing. So they are never short of more than three.
     pub fn may_open_escrow(&self, stamp: Stamp, policy: PolicyId) -> bool {
         let Some(at) = self.keys.installed.find(policy) else { return false };

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! An answer without holders that is not abandoned is *pinned*: no give-up ends it. That is also the state of every record
-//! from below [`HOLDERS`](crate::ShardVersion::HOLDERS), and it takes no memory.
+//! from below version 7, and it takes no memory.
 
 use smallvec::SmallVec;
 

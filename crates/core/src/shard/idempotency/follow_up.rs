@@ -1,15 +1,15 @@
 //! Records in a grant's follow-up what its correction has left charged, and reads that for the grant's repeats.
 //!
-//! Invariant: from [`ShardVersion::ENDED_GRANTS`] on, a reserved follow-up lasts as long as its grant's stored answer. At any
+//! Invariant: from version 6 on, a reserved follow-up lasts as long as its grant's stored answer. At any
 //! version, only an empty follow-up shows that a grant was not corrected; a missing one may have expired.
 
 use super::Record;
+use crate::shard::idempotency::StoredAnswers;
 use crate::answer::{Answer, Receipt};
 use crate::command::{ShardCommand, follow_up_id};
 use crate::ring::HashRange;
 use crate::shard::Shard;
 use crate::units::Stamp;
-use crate::version::ShardVersion;
 
 /// The record of a grant's one refund or settlement. See [`RecordOptions`](crate::RecordOptions).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,19 +27,6 @@ pub struct FollowUp {
 }
 
 impl Shard {
-    /// Returns the follow-up of the grant with this `receipt`, and compares its correction with `digest`.
-    pub fn follow_up(&self, receipt: &Receipt, digest: [u8; 16]) -> Option<FollowUp> {
-        let record = self.records.get(follow_up_id(receipt), self.stamp())?;
-        let answer = record.answer(self);
-        let has_digest = answer.is_some().then(|| record.matches(digest));
-        let (range, is_known) = match answer {
-            None => (self.arc(), false),
-            Some((_, Answer::Done)) => (self.arc(), self.version() >= ShardVersion::ENDED_GRANTS),
-            Some((corrected, _)) => (self.range_at(corrected.index), !record.charged.is_empty()),
-        };
-        Some(FollowUp { until: record.until, range, has_digest, charged: is_known.then_some(record.charged) })
-    }
-
     /// Executes `command`. If it is a refund or a settlement, notes in its `record` what stays charged.
     pub(super) fn execute_follow_up(
         &mut self,
@@ -63,5 +50,20 @@ impl Shard {
             record.charged.push(units.map_or(0, |units| units.get()));
         }
         answer
+    }
+}
+
+impl StoredAnswers<'_> {
+    /// Returns the follow-up of the grant with this `receipt`, and compares its correction with `digest`.
+    pub fn follow_up(self, receipt: &Receipt, digest: [u8; 16]) -> Option<FollowUp> {
+        let record = self.shard.records.get(follow_up_id(receipt), self.shard.stamp())?;
+        let answer = record.answer(self.shard);
+        let has_digest = answer.is_some().then(|| record.matches(digest));
+        let (range, is_known) = match answer {
+            None => (self.shard.arc(), false),
+            Some((_, Answer::Done)) => (self.shard.arc(), self.shard.version().rules().ended_grants),
+            Some((corrected, _)) => (self.shard.range_at(corrected.index), !record.charged.is_empty()),
+        };
+        Some(FollowUp { until: record.until, range, has_digest, charged: is_known.then_some(record.charged) })
     }
 }

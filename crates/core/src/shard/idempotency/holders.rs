@@ -19,6 +19,7 @@ use std::ops::ControlFlow;
 use super::attempts::{Attempts, TAG_BYTES, Tag};
 use super::homes::Homes;
 use super::record::{Pool, Record};
+use crate::shard::idempotency::StoredAnswers;
 use crate::answer::{Answer, Refusal};
 use crate::command::{AttemptStep, Idempotent, RecordClass};
 use crate::reasons;
@@ -26,13 +27,6 @@ use crate::shard::Shard;
 use crate::units::{Micros, Stamp};
 
 impl Shard {
-    /// Returns whether all holders have given up the answer that is stored under the request ID `id`.
-    #[doc(hidden)]
-    pub fn is_abandoned(&self, id: [u8; 16]) -> bool {
-        let now = self.stamp();
-        self.records.get(id, now).is_some_and(|record| record.attempts.is_abandoned && now < record.answer_until())
-    }
-
     /// Applies the step of a command with a request ID, whose record is `known`. Removes that if the ID counts as unused.
     /// Continues with the attempts of the record that the command stores, or breaks with the command's answer.
     pub(super) fn track_attempt(
@@ -125,5 +119,13 @@ impl Shard {
         let until: Stamp = self.stamp().saturating_add(Micros(ttl.0 + ttl.0 / 2));
         record.until = record.until.max(until);
         self.records.put(&record);
+    }
+}
+
+impl StoredAnswers<'_> {
+    /// Returns whether all holders have given up the answer that is stored under the request ID `id`.
+    pub fn is_abandoned(self, id: [u8; 16]) -> bool {
+        let now = self.shard.stamp();
+        self.shard.records.get(id, now).is_some_and(|record| record.attempts.is_abandoned && now < record.answer_until())
     }
 }

@@ -42,8 +42,8 @@ pub(crate) use self::record::Record;
 pub use self::store::IdempotencyUsage;
 pub(crate) use self::store::Records;
 use super::Shard;
+use crate::shard::inspect::Inspection;
 use crate::units::Stamp;
-use crate::version::ShardVersion;
 
 use crate::answer::{Answer, Receipt, Refusal};
 use crate::command::ShardCommand;
@@ -51,31 +51,6 @@ use crate::command::{Idempotent, RecordClass, RecordOptions, Retention, follow_u
 use crate::{caps, reasons};
 
 impl Shard {
-    /// Returns the number and size of the records of idempotency keys and handles.
-    pub fn idempotency_usage(&self) -> IdempotencyUsage {
-        self.records.usage()
-    }
-
-    /// Returns the [`layout`](RecordOptions::layout) of the record `id`, if it still holds the answer with this `receipt`.
-    pub fn record_layout(&self, id: [u8; 16], receipt: &Receipt) -> Option<u32> {
-        let record = self.records.get(id, self.stamp())?;
-        (record.answer(self)?.0 == *receipt).then_some(record.layout)
-    }
-
-    /// Returns the time at which the answer of the record `id` expires, unless it has.
-    #[doc(hidden)]
-    pub fn record_expiry(&self, id: [u8; 16]) -> Option<Stamp> {
-        Some(self.records.get(id, self.stamp())?.answer_until())
-    }
-
-    /// Returns the refusal that `command` gets in a session's frame, if it repeats a request ID whose answer is stored.
-    pub fn refusal_of_repeat(&self, command: &ShardCommand) -> Option<Refusal> {
-        let ShardCommand::Idempotent(idempotent) = command else { return None };
-        let record = self.records.get(idempotent.key().id, self.stamp())?;
-        let is_repeat = idempotent.is_request() && record.matches(idempotent.key().digest) && self.owns_anchor(command);
-        (is_repeat && record.answer(self)?.1 != Answer::Done).then_some(Refusal::Invalid(reasons::REPEATED))
-    }
-
     /// Copies the records of corrections to new IDs, for a shard that is restored into a cluster that derives other
     /// ones. `ids` gives the old and the new ID for the receipt of a grant. Only the grants that a repeat can still
     /// return are considered, because no other handle is valid in that cluster.
@@ -118,7 +93,7 @@ impl Shard {
         let mut known = [key.id].into_iter().chain(follow_up).find_map(|id| self.records.get(id, now));
         let mut attempts = Attempts::default();
         if let Retention::KeyFor(ttl) = key.retention
-            && self.version() >= ShardVersion::HOLDERS
+            && self.version().rules().holders
         {
             match self.track_attempt(idempotent, ttl, &mut known) {
                 ControlFlow::Continue(tracked) => attempts = tracked,
@@ -132,8 +107,8 @@ impl Shard {
         if crate::planted!(RepeatExecutedAgain) && command.is_some() {
             known = known.filter(|known| !is_same || known.answer(self).is_none());
         }
-        let is_compact = self.version() >= ShardVersion::REQUEST_IDS;
-        let reports_ends = self.version() >= ShardVersion::ENDED_GRANTS;
+        let is_compact = self.version().rules().request_ids;
+        let reports_ends = self.version().rules().ended_grants;
         let mut record = Record::empty(key.id, pool, until, options.map(|options| options.owner.clone()), is_compact);
         record.class = options.map(|options| options.class).unwrap_or_default();
         record.attempts = attempts;
@@ -261,6 +236,47 @@ impl Shard {
                 self.records.put(&record);
             }
         }
+    }
+}
+
+/// Read access to a shard's idempotency records.
+#[derive(Clone, Copy, Debug)]
+pub struct StoredAnswers<'a> {
+    pub(in crate::shard) shard: &'a Shard,
+}
+
+impl Shard {
+    /// Returns read access to the idempotency records.
+    pub fn stored_answers(&self) -> StoredAnswers<'_> {
+        StoredAnswers { shard: self }
+    }
+}
+
+impl StoredAnswers<'_> {
+    /// Returns the [`layout`](RecordOptions::layout) of the record `id`, if it still holds the answer with this `receipt`.
+    pub fn record_layout(self, id: [u8; 16], receipt: &Receipt) -> Option<u32> {
+        let record = self.shard.records.get(id, self.shard.stamp())?;
+        (record.answer(self.shard)?.0 == *receipt).then_some(record.layout)
+    }
+
+    /// Returns the time at which the answer of the record `id` expires, unless it has.
+    pub fn record_expiry(self, id: [u8; 16]) -> Option<Stamp> {
+        Some(self.shard.records.get(id, self.shard.stamp())?.answer_until())
+    }
+
+    /// Returns the refusal that `command` gets in a session's frame, if it repeats a request ID whose answer is stored.
+    pub fn refusal_of_repeat(self, command: &ShardCommand) -> Option<Refusal> {
+        let ShardCommand::Idempotent(idempotent) = command else { return None };
+        let record = self.shard.records.get(idempotent.key().id, self.shard.stamp())?;
+        let is_repeat = idempotent.is_request() && record.matches(idempotent.key().digest) && self.shard.owns_anchor(command);
+        (is_repeat && record.answer(self.shard)?.1 != Answer::Done).then_some(Refusal::Invalid(reasons::REPEATED))
+    }
+}
+
+impl Inspection<'_> {
+    /// Returns the number and size of the records of idempotency keys and handles.
+    pub fn idempotency_usage(self) -> IdempotencyUsage {
+        self.shard.records.usage()
     }
 }
 

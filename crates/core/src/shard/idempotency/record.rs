@@ -77,13 +77,13 @@ pub(crate) struct Record {
     pub(crate) owner: Option<Arc<str>>,
     /// The [`layout`](crate::RecordOptions::layout) of the command that stored the record.
     pub(super) layout: u32,
-    /// Whether the record was stored from [`REQUEST_IDS`](crate::ShardVersion::REQUEST_IDS) on.
+    /// Whether the record was stored from version 5 on.
     pub(crate) is_compact: bool,
     /// Invariant: only a compact record has another class than the default.
     pub(super) class: RecordClass,
     /// Only a compact record has any.
     pub(super) homes: Homes,
-    /// For a refund or settlement from [`ENDED_GRANTS`](crate::ShardVersion::ENDED_GRANTS) on: the units that stay of each
+    /// For a refund or settlement from version 6 on: the units that stay of each
     /// charge whose key the shard owned.
     pub(crate) charged: Vec<u64>,
     /// Only the record of a request ID has any.

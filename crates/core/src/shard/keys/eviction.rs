@@ -34,7 +34,6 @@ use crate::key::Fingerprint;
 use crate::policy::{AlgorithmDef, Mode, OnFull, PolicyDef};
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Stamp};
-use crate::version::ShardVersion;
 
 /// The maximum number of keys scanned for eviction candidates.
 const MAX_SCANNED_KEYS: usize = 64;
@@ -358,7 +357,7 @@ impl Keys {
     pub(in crate::shard) fn evictable(&self, budget: Budget) -> u64 {
         let is_in_table = matches!(budget, Budget::Keys | Budget::LogBytes);
         // After a split, a policy's share includes foreign keys, whose eviction would free nothing of the pool.
-        if !is_in_table || self.version < ShardVersion::EVICTING_CUTS || self.sweep.has_foreign_keys {
+        if !is_in_table || !self.version.rules().evicting_cuts || self.sweep.has_foreign_keys {
             return 0;
         }
         let yielding = self.installed.policies().iter().enumerate().filter(|(_, policy)| yields_to_cuts(policy));

@@ -102,7 +102,7 @@ impl Keys {
     #[inline]
     /// Returns whether the shard's version has totals that follow their charges.
     pub(super) fn tracks_totals(&self) -> bool {
-        self.version >= ShardVersion::SUBSCRIPTIONS
+        self.version.rules().subscriptions
     }
 
     pub(super) fn table(&self) -> &Table {

@@ -18,7 +18,6 @@ use crate::policy::{AlgorithmDef, Assignment, PolicyDef};
 use crate::shard::billing::member::{Member, Transition};
 use crate::table::Key;
 use crate::units::{Cost, Micros, Stamp};
-use crate::version::ShardVersion;
 
 /// Returns whether `policy` is a token bucket that refills more slowly for `next` than it did `before`.
 fn slows_bucket(policy: &PolicyDef, before: &Member, next: &Member) -> bool {
@@ -62,7 +61,7 @@ impl Keys {
         let states = self.load_planned(id, &before.assignment.key, transition.at);
         let is_idle = next.current().is_some() && states.iter().all(|(_, loaded)| loaded.origin.is_none());
         // A state drops its own boundary in time, but at a slower rate, a bucket's charge of any age may count again.
-        let voids_for_good = self.version >= ShardVersion::KEPT_BOUNDARIES
+        let voids_for_good = self.version.rules().kept_boundaries
             && !is_idle
             && next.current().is_some()
             && states.iter().any(|(it, _)| slows_bucket(self.installed.policy(it.policy_index), &before, &next));
@@ -160,7 +159,7 @@ impl Keys {
             if ends_period {
                 annotated.void = Some(VoidBefore::at(position));
             }
-            let keep_for = match self.version >= ShardVersion::KEPT_BOUNDARIES {
+            let keep_for = match self.version.rules().kept_boundaries {
                 // The key has no override by the time that the boundary is dropped.
                 true => Some(new.base().refundable_for(from.size().max(old.base().size()))),
                 false => self.tracks_totals().then_some(Micros(0)),

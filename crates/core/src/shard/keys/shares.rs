@@ -1,6 +1,6 @@
 //! The shares of a shard's memory budgets, which keep one policy or principal from crowding out the others.
 //!
-//! From [`ShardVersion::SHARES`] on, an owner may take more of a budget only while it would then hold at most 8 times
+//! From version 4 on, an owner may take more of a budget only while it would then hold at most 8 times
 //! what stays free. One owner alone stops at 8/9 of the budget, the next at 8/9 of the rest, and a small one nearly
 //! always finds space. This is the dynamic threshold rule of shared switch buffers. Below that version, an owner may
 //! take whatever is free.
@@ -64,7 +64,7 @@ impl Budget {
     pub fn cap_at(self, version: ShardVersion) -> u64 {
         match self {
             Budget::Keys => caps::KEYS,
-            _ if version >= ShardVersion::LARGE_BUDGETS => caps::BUDGET_BYTES,
+            _ if version.rules().large_budgets => caps::BUDGET_BYTES,
             Budget::LogBytes => caps::LOG_BYTES,
             Budget::IdempotencyKeys | Budget::Handles => caps::SESSION_BYTES,
         }
@@ -145,7 +145,7 @@ impl Keys {
     /// Returns whether the shard's version divides its memory into shares.
     #[inline]
     pub(in crate::shard) fn has_shares(&self) -> bool {
-        self.version >= ShardVersion::SHARES
+        self.version.rules().shares
     }
 
     /// Returns the use and the bound of the budget of keys, or else of log bytes.

@@ -7,7 +7,6 @@ use super::shares::{Budget, Owner};
 use crate::command::Charge;
 use crate::limit::{State, StateWithMetadata, UsageRecord};
 use crate::table::Key;
-use crate::version::ShardVersion;
 
 /// The bytes that the first annotation adds to a key, besides an override.
 const ANNOTATION_BYTES: u64 = 256;
@@ -82,7 +81,7 @@ impl Keys {
     /// Drops the oldest total of a `record` that has just got another, if the policy at index `at` has no memory for both.
     #[cold]
     pub(super) fn make_space_for_total(&mut self, at: usize, record: &mut UsageRecord) {
-        if self.version >= ShardVersion::YIELDING_TOTALS
+        if self.version.rules().yielding_totals
             && record.has_spare_total()
             && !self.admits(Budget::LogBytes, at, crate::caps::ENDED_WINDOW_BYTES)
         {
@@ -118,7 +117,7 @@ impl Keys {
     }
 
     /// Returns whether units can be returned to the key of `charge`. A key that is not in the table has units to get
-    /// back only after a forfeit, and then needs capacity. From [`SHARES`](crate::ShardVersion::SHARES) on, a key with
+    /// back only after a forfeit, and then needs capacity. From version 4 on, a key with
     /// a charge that can be refunded leaves the table only by eviction.
     pub(in crate::shard) fn can_return_units(&self, charge: &Charge) -> bool {
         let fits = |limit: ResolvedLimit| {

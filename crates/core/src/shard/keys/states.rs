@@ -13,7 +13,6 @@ use crate::limit::composite::{LimitToPeek, peek};
 use crate::policy::Override;
 use crate::table::{Entry, Key, Origin};
 use crate::units::{Micros, Stamp};
-use crate::version::ShardVersion;
 
 /// A limit's state, migrated to the current policy.
 pub(in crate::shard) struct Loaded {
@@ -154,7 +153,7 @@ impl Keys {
             // A new kind of window takes the key's boundary, although its override still decides the length or anchor.
             if annotated.void.is_none()
                 && annotated.value().is_some_and(Override::sets_pace)
-                && self.version >= ShardVersion::KEPT_BOUNDARIES
+                && self.version.rules().kept_boundaries
             {
                 state.adopt_void(self.installed.void_before(resolved.policy_index, self.member(resolved)));
             }
@@ -162,7 +161,7 @@ impl Keys {
             state = state.tidy(&self.base(resolved), self.installed.policy(resolved.policy_index), self.stamp);
         }
         if let State::HeldBucket(bucket) = state.usage_mut()
-            && self.version >= ShardVersion::BOUNDED_STEPS
+            && self.version.rules().bounded_steps
         {
             bucket.holds.upgrade();
         }

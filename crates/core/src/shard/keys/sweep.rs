@@ -16,7 +16,6 @@ use crate::digest::Hash;
 use crate::shard::billing::assignments::place;
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Stamp};
-use crate::version::ShardVersion;
 
 /// The maximum duration of an ordinary round, provided that entries keep arriving. The one after a split can take longer.
 const ROUND_DURATION: Micros = Micros(20_000_000);
@@ -161,7 +160,7 @@ impl Keys {
     /// Like [`sweep`](Self::sweep), for an entry that holds only a tick. No caller waits for it, so it stores many due
     /// changes. A leader sends such entries ahead of a change that needs all of them stored.
     pub(in crate::shard) fn sweep_at_tick(&mut self, before: Stamp) {
-        self.sweep_with(1, before, self.version >= ShardVersion::BOUNDED_STEPS);
+        self.sweep_with(1, before, self.version.rules().bounded_steps);
     }
 
     #[inline]
@@ -185,7 +184,7 @@ impl Keys {
         let follows_split = self.sweep.has_foreign_keys || foreign_assignments > 0;
         let round = if follows_split { SPLIT_ROUND_DURATION } else { ROUND_DURATION };
         let mut by_time = self.sweep.peak_len.saturating_mul(elapsed) / round.0 as u64;
-        if follows_split && self.version >= ShardVersion::PACED_SPLITS {
+        if follows_split && self.version.rules().paced_splits {
             by_time = by_time.min(self.max_visits_after_split(elapsed));
         }
         let earned = KEYS_PER_COMMAND * commands + by_time + 1;
@@ -193,7 +192,7 @@ impl Keys {
         if self.sweep.credit >= MIN_STEP_KEYS {
             let credit = std::mem::take(&mut self.sweep.credit).min(MAX_STEP_KEYS);
             // The pace after a split keeps within the same bound.
-            if self.version >= ShardVersion::BOUNDED_STEPS && !follows_split && self.assignments.sweep_cursor.is_none()
+            if self.version.rules().bounded_steps && !follows_split && self.assignments.sweep_cursor.is_none()
             {
                 self.sweep_within(credit, STEP_WORK + KEYS_PER_COMMAND * SLOW_VISIT_WORK * commands - work);
             } else {

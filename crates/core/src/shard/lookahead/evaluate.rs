@@ -49,14 +49,14 @@ pub(super) fn heap_bytes(state: &State) -> usize {
 pub(super) fn escrow(shard: &Shard, limit: &ResolvedLimit, per_key: bool) -> u64 {
     let policy = shard.keys.installed.policy(limit.policy_index);
     let size = || {
-        let value = (shard.override_count() > 0).then(|| shard.keys.override_at(limit.key, shard.stamp())).flatten();
+        let value = (shard.inspect().override_count() > 0).then(|| shard.keys.override_at(limit.key, shard.stamp())).flatten();
         let base = shard.keys.effective(limit).base();
         value.map_or(base.size(), |value| base.overridden(&value).size())
     };
     if let Some(ppm) = policy.caller_escrow_ppm() {
         return fraction_of(size(), ppm);
     }
-    let may_differ = per_key && (shard.override_count() > 0 || limit.assigned.is_some());
+    let may_differ = per_key && (shard.inspect().override_count() > 0 || limit.assigned.is_some());
     policy.escrow.filter(|_| may_differ).map_or_else(|| policy.escrow_units(), |escrow| escrow.of(size()))
 }
 

@@ -133,7 +133,7 @@ impl Lookahead {
                 shard.keys.installed.policy(limit.policy_index).has_escrow()
                     && !shard.keys.has_scheduled(limit)
                     && (check.peek || limit.cost.get() <= escrow(shard, limit, shard.keys.has_shares()))
-            }) && (shard.override_count() == 0 || !limits.iter().any(|limit| has_end(limit.key)))
+            }) && (shard.inspect().override_count() == 0 || !limits.iter().any(|limit| has_end(limit.key)))
         };
         shard.policy_defs().has_options()
             && group.can_be_early(shard.version())

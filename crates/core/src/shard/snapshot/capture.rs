@@ -91,7 +91,7 @@ impl CapturedState {
         }
         blocks.flush(FRAMES)?;
         if shard.version() > ShardVersion::FIRST {
-            put_uint(&mut blocks.payload, ShardVersion::ESCROW.get().into());
+            put_uint(&mut blocks.payload, ShardVersion::V3.get().into());
             blocks.flush(VERSION)?;
             escrow::write(&mut blocks, shard)?;
             past_options::write(&mut blocks, shard)?;
@@ -99,7 +99,7 @@ impl CapturedState {
             idempotency::write(&mut blocks, shard)?;
         }
         if shard.keys.has_shares() {
-            put_uint(&mut blocks.payload, ShardVersion::SHARES.get().into());
+            put_uint(&mut blocks.payload, ShardVersion::V4.get().into());
             blocks.flush(LATER_VERSION)?;
             escrow::write_per_policy(&mut blocks, shard)?;
             idempotency::write_owned(&mut blocks, shard)?;
@@ -108,16 +108,16 @@ impl CapturedState {
             keys.write(&mut blocks, PLANNED_KEYS)?;
             escrow::write_caller_forfeits(&mut blocks, shard)?;
         }
-        if shard.version() >= ShardVersion::KEY_FORFEITS {
-            put_uint(&mut blocks.payload, ShardVersion::KEY_FORFEITS.get().into());
+        if shard.version() >= ShardVersion::V5 {
+            put_uint(&mut blocks.payload, ShardVersion::V5.get().into());
             blocks.flush(FINAL_VERSION)?;
             fractions::write(&mut blocks, shard)?;
             keys.write(&mut blocks, FINAL_KEYS)?;
             idempotency::write_compact(&mut blocks, shard)?;
             plans::write_final(&mut blocks, shard)?;
         }
-        if shard.version() >= ShardVersion::TIME_LAG {
-            put_uint(&mut blocks.payload, ShardVersion::TIME_LAG.get().into());
+        if shard.version() >= ShardVersion::V6 {
+            put_uint(&mut blocks.payload, ShardVersion::V6.get().into());
             blocks.flush(VERSION_6)?;
             put_lag(&mut blocks.payload, shard.lag);
             blocks.flush(LAG)?;
@@ -126,15 +126,15 @@ impl CapturedState {
             plans::write_credit_options(&mut blocks, shard)?;
             keys.write(&mut blocks, CREDITED_KEYS)?;
         }
-        if shard.version() >= ShardVersion::ROLLBACKS {
-            put_uint(&mut blocks.payload, ShardVersion::ROLLBACKS.get().into());
+        if shard.version() >= ShardVersion::V7 {
+            put_uint(&mut blocks.payload, ShardVersion::V7.get().into());
             blocks.flush(VERSION_7)?;
             idempotency::write_attempts(&mut blocks, shard)?;
             keys.write(&mut blocks, ORDERED_KEYS)?;
             lowered_capacities::write(&mut blocks, shard)?;
         }
-        if shard.version() >= ShardVersion::EQUAL_ANCHORS {
-            put_uint(&mut blocks.payload, ShardVersion::EQUAL_ANCHORS.get().into());
+        if shard.version() >= ShardVersion::V8 {
+            put_uint(&mut blocks.payload, ShardVersion::V8.get().into());
             blocks.flush(VERSION_8)?;
         }
         blocks.payload.extend_from_slice(&keys.omitted.subtract_from(self.digest, shard).0.to_le_bytes());

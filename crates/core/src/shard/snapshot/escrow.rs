@@ -21,7 +21,7 @@ use crate::codec::state::{get_fraction, get_state, put_fraction, put_state};
 use crate::codec::{DecodeError, Reader};
 use crate::ids::{PolicyId, Term};
 use crate::limit::State;
-use crate::policy::{PolicyDef, PolicyDefs};
+use crate::policy::PolicyDefs;
 use crate::shard::Shard;
 use crate::shard::escrow::Escrow;
 use crate::shard::history::PolicyHistory;
@@ -31,7 +31,7 @@ use crate::version::ShardVersion;
 
 pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
     if shard.policy_defs().has_options() {
-        let policies = shard.policy_defs().iter().map(PolicyDef::at_version_3);
+        let policies = shard.policy_defs().iter().map(|policy| policy.at_version(ShardVersion::V3));
         put_all_options(&mut blocks.payload, &PolicyDefs::new(shard.policy_version(), policies));
         blocks.flush(OPTIONS)?;
     }
@@ -80,7 +80,7 @@ pub(super) fn write_caller_forfeits(blocks: &mut BlockWriter<'_>, shard: &Shard)
 /// sections.
 pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bool, DecodeError> {
     let from = &mut Reader::strict(payload);
-    let mut is_valid = shard.version() >= ShardVersion::ESCROW;
+    let mut is_valid = shard.version() >= ShardVersion::V3;
     match section {
         OPTIONS => {
             let policies = get_all_options(from, shard.policy_defs())?;

@@ -83,11 +83,11 @@ fn write_section(blocks: &mut BlockWriter<'_>, section: u32, records: impl Itera
 pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bool, DecodeError> {
     let from = &mut Reader::strict(payload);
     let version = match section {
-        IDEMPOTENCY => ShardVersion::ESCROW,
-        OWNED_RECORDS => ShardVersion::SHARES,
-        CORRECTIONS => ShardVersion::ENDED_GRANTS,
-        ATTEMPTS => ShardVersion::HOLDERS,
-        _ => ShardVersion::REQUEST_IDS,
+        IDEMPOTENCY => ShardVersion::V3,
+        OWNED_RECORDS => ShardVersion::V4,
+        CORRECTIONS => ShardVersion::V6,
+        ATTEMPTS => ShardVersion::V7,
+        _ => ShardVersion::V5,
     };
     let mut is_valid = shard.version() >= version;
     if section == RECORD_BOUNDS {

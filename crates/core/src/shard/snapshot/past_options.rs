@@ -11,23 +11,23 @@ use super::sections::PAST_OPTIONS;
 use crate::codec::options::{get_past_options, put_past_options};
 use crate::codec::{DecodeError, Reader};
 use crate::ids::PolicyId;
-use crate::policy::PolicyDef;
+use crate::version::ShardVersion;
 use crate::shard::Shard;
 use crate::shard::history::PolicyHistory;
 use crate::varint::put_uint;
 
-/// Writes the past options of `histories`, as `view` has them, into `section`.
+/// Writes the past options of `histories`, as `version` stores them, into `section`.
 pub(super) fn write_past_options<'a>(
     blocks: &mut BlockWriter<'_>,
     section: u32,
     histories: impl Iterator<Item = &'a PolicyHistory>,
-    view: fn(&PolicyDef) -> PolicyDef,
+    version: ShardVersion,
 ) -> io::Result<()> {
     for history in histories {
         put_uint(&mut blocks.payload, history.id.0.into());
         put_uint(&mut blocks.payload, history.past.len() as u64);
         for past in &history.past {
-            put_past_options(&mut blocks.payload, &view(&past.policy));
+            put_past_options(&mut blocks.payload, &past.policy.at_version(version));
         }
         blocks.flush_if_full(section)?;
     }
@@ -37,7 +37,7 @@ pub(super) fn write_past_options<'a>(
 /// Writes the section of format 3.
 pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
     let histories = shard.keys.installed.histories().iter().filter(|history| history.has_past_options());
-    write_past_options(blocks, PAST_OPTIONS, histories, PolicyDef::at_version_3)
+    write_past_options(blocks, PAST_OPTIONS, histories, ShardVersion::V3)
 }
 
 /// Loads the options of one policy's past generations. Returns `false` if they do not fit the policy.

@@ -13,7 +13,7 @@
 //! credit options, credit past options                           like the later ones            version 6
 //! ```
 //!
-//! The sections of format 3 have the policies [as release 0.2.0 could store them](PolicyDef::at_version_3). These
+//! The sections of format 3 have the policies [as version 3 stores them](PolicyDef::at_version). These
 //! sections replace them, and those of formats 5 and 6 do so again.
 
 use std::io;
@@ -38,31 +38,32 @@ use crate::table::Key;
 use crate::varint::put_uint;
 use crate::version::ShardVersion;
 
-/// Writes the present and past options as `view` has them, if any policy `needs` these sections.
+/// Writes the present and past options as `version` stores them, if the sections of the `earlier` version lack any.
 fn write_options(
     blocks: &mut BlockWriter<'_>,
     shard: &Shard,
     [present, past]: [u32; 2],
-    needs: fn(&PolicyDef) -> bool,
-    view: fn(&PolicyDef) -> PolicyDef,
+    [earlier, version]: [ShardVersion; 2],
 ) -> io::Result<()> {
+    let needs = |policy: &PolicyDef| policy.at_version(version) != policy.at_version(earlier);
     if shard.policy_defs().iter().any(needs) {
-        let policies = shard.policy_defs().iter().map(view);
+        let policies = shard.policy_defs().iter().map(|policy| policy.at_version(version));
         put_all_options(&mut blocks.payload, &PolicyDefs::new(shard.policy_version(), policies));
         blocks.flush(present)?;
     }
     let histories = shard.keys.installed.histories().iter();
-    write_past_options(blocks, past, histories.filter(|it| it.past.iter().any(|past| needs(&past.policy))), view)
+    write_past_options(blocks, past, histories.filter(|it| it.past.iter().any(|past| needs(&past.policy))), version)
 }
 
-/// Writes the options of format 6.
+/// Writes the options of version 6 and later.
 pub(super) fn write_credit_options(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
-    write_options(blocks, shard, [CREDIT_OPTIONS, CREDIT_PAST_OPTIONS], PolicyDef::needs_version_6, PolicyDef::clone)
+    let versions = [ShardVersion::V5, ShardVersion::NEWEST];
+    write_options(blocks, shard, [CREDIT_OPTIONS, CREDIT_PAST_OPTIONS], versions)
 }
 
 pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
     let sections = [LATER_OPTIONS, LATER_PAST_OPTIONS];
-    write_options(blocks, shard, sections, PolicyDef::needs_version_4, PolicyDef::at_version_4)?;
+    write_options(blocks, shard, sections, [ShardVersion::V3, ShardVersion::V4])?;
     let histories = shard.keys.installed.histories().iter();
     for history in histories.filter(|history| !history.plans.is_empty()) {
         put_uint(&mut blocks.payload, history.id.0.into());
@@ -85,7 +86,7 @@ pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<(
 /// Writes the sections of format 5.
 pub(super) fn write_final(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
     let sections = [FINAL_OPTIONS, FINAL_PAST_OPTIONS];
-    write_options(blocks, shard, sections, PolicyDef::needs_version_5, PolicyDef::at_version_5)?;
+    write_options(blocks, shard, sections, [ShardVersion::V4, ShardVersion::V5])?;
     if shard.keys.sweep.members != Default::default() {
         put_round(&mut blocks.payload, &shard.keys.sweep.members);
         blocks.flush(MEMBER_SWEEP)?;
@@ -93,7 +94,7 @@ pub(super) fn write_final(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Re
     write_timelines(blocks, shard, TIMELINES)
 }
 
-/// Writes the timelines that belong in `section`. Those that need version 6 have their own, which release 0.4.0 skips.
+/// Writes the timelines that belong in `section`. Those that need version 6 have their own.
 pub(super) fn write_timelines(blocks: &mut BlockWriter<'_>, shard: &Shard, section: u32) -> io::Result<()> {
     for (id, member) in shard.keys.assignments.from(Key::default()) {
         if let Some(timeline) = &member.timeline
@@ -120,7 +121,7 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
             }
             LATER_OPTIONS | FINAL_OPTIONS | CREDIT_OPTIONS => {
                 let policies = get_all_options(from, shard.policy_defs())?;
-                let is_too_new = |it: &PolicyDef| it.needs_version_6() && shard.version() < ShardVersion::CREDITS;
+                let is_too_new = |it: &PolicyDef| it.at_version(shard.version()) != *it;
                 let policies = policies.filter(|policies| !policies.iter().any(is_too_new));
                 shard.keys.installed.restore_options(policies)
             }

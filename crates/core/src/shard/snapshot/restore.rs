@@ -151,11 +151,11 @@ impl Restorer {
             PAST_OPTIONS | ANNOTATED_KEYS | LATER_PAST_OPTIONS | PLANNED_KEYS | PAST_FRACTIONS | FINAL_KEYS
             | FINAL_PAST_OPTIONS | CREDIT_PAST_OPTIONS | CREDITED_KEYS | ORDERED_KEYS | LOWERED_CAPACITIES => {
                 let version = match section {
-                    VERSION_7.. => ShardVersion::PARTIAL_VOIDS,
-                    VERSION_6.. => ShardVersion::CREDITS,
-                    FINAL_VERSION.. => ShardVersion::KEY_FORFEITS,
-                    LATER_VERSION.. => ShardVersion::SHARES,
-                    _ => ShardVersion::ESCROW,
+                    VERSION_7.. => ShardVersion::V7,
+                    VERSION_6.. => ShardVersion::V6,
+                    FINAL_VERSION.. => ShardVersion::V5,
+                    LATER_VERSION.. => ShardVersion::V4,
+                    _ => ShardVersion::V3,
                 };
                 let from = &mut Reader::strict(from.take(from.left())?);
                 while from.left() > 0 {
@@ -193,7 +193,7 @@ impl Restorer {
             }
             LAG => {
                 shard.lag = get_lag(from)?;
-                if shard.version() < ShardVersion::TIME_LAG {
+                if shard.version() < ShardVersion::V6 {
                     self.inconsistency = Some("a lag below version 6");
                 }
             }

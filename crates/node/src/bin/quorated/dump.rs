@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::{ArgMatches, Args, FromArgMatches as _, ValueEnum};
 use quorate_core::text::number::whole_in;
-use quorate_core::{CheckKind, GroupId, PolicyChange, ShardCommand, ShardEntry};
+use quorate_core::{CheckKind, GroupId, ShardCommand, ShardEntry, ShardStep};
 use quorate_node::disk::RealDisk;
 use quorate_node::log::dump::{LogDump, Payload, decode_payload};
 use quorate_node::log::{Entry, EntryId, Marks};
@@ -142,36 +142,24 @@ fn entry_line(format: Format, group: GroupId, entry: Entry) -> String {
     }
 }
 
-#[allow(deprecated, reason = "the released `Payload` holds a `LogEntry`")]
 fn summary(decoded: Result<&Payload, &String>, bytes: usize) -> String {
-    use quorate_core::LogEntry;
     match decoded {
         Ok(Payload::Blank) => "blank".into(),
         Ok(Payload::Membership(membership)) => format!("membership {membership}"),
         Ok(Payload::Control(_)) => format!("control command, {bytes} bytes"),
-        Ok(Payload::Shard(LogEntry::Upgrade(version))) => format!("upgrade to version {version}"),
-        Ok(Payload::Shard(entry @ LogEntry::Batch(_, batch))) => {
-            format!("batch at {}: {}, {bytes} bytes", batch.stamp.0, count(&entry.into()))
-        }
-        Ok(Payload::Shard(LogEntry::Policies { stamp, change })) => {
+        Ok(Payload::Shard(ShardEntry::Upgrade(version))) => format!("upgrade to version {version}"),
+        Ok(Payload::Shard(entry @ ShardEntry::Steps(_))) => format!("{}: {}, {bytes} bytes", steps_label(entry), count(entry)),
+        Ok(Payload::Shard(ShardEntry::Policies { stamp, change })) => {
             format!("policies of version {} at {}, {bytes} bytes", change.version().0, stamp.0)
         }
-        Ok(Payload::Shard(LogEntry::OpenEscrow { stamp })) => format!("open escrow at {}", stamp.0),
-        Ok(Payload::Shard(LogEntry::OpenEscrowFor { stamp, policies })) => {
+        Ok(Payload::Shard(ShardEntry::OpenEscrow { stamp })) => format!("open escrow at {}", stamp.0),
+        Ok(Payload::Shard(ShardEntry::OpenEscrowFor { stamp, policies })) => {
             let policies: Vec<String> = policies.iter().map(ToString::to_string).collect();
             format!("open escrow at {} for {}", stamp.0, policies.join(", "))
         }
-        Ok(Payload::Shard(entry @ LogEntry::Escrowed { sequence, steps })) => {
-            let early = steps.iter().filter(|step| step.early).count();
-            let kinds = count(&entry.into());
-            format!("escrowed {sequence}, {early} of {} steps early: {kinds}, {bytes} bytes", steps.len())
-        }
-        Ok(Payload::Shard(entry @ LogEntry::Steps { steps })) => {
-            format!("{} steps: {}, {bytes} bytes", steps.len(), count(&entry.into()))
-        }
-        Ok(Payload::Shard(LogEntry::CloseEscrow { sequence })) => format!("close escrow {sequence}"),
-        Ok(Payload::Shard(LogEntry::Forfeit { stamp })) => format!("forfeit at {}", stamp.0),
-        Ok(Payload::Shard(LogEntry::Split { stamp, child, at })) => {
+        Ok(Payload::Shard(ShardEntry::CloseEscrow { sequence })) => format!("close escrow {sequence}"),
+        Ok(Payload::Shard(ShardEntry::Forfeit { stamp })) => format!("forfeit at {}", stamp.0),
+        Ok(Payload::Shard(ShardEntry::Split { stamp, child, at })) => {
             format!("split at {}: shard {} gets the hashes from {at:016x}", stamp.0, child.0)
         }
         Ok(other) => format!("{other:?}"),
@@ -179,9 +167,7 @@ fn summary(decoded: Result<&Payload, &String>, bytes: usize) -> String {
     }
 }
 
-#[allow(deprecated, reason = "the released `Payload` holds a `LogEntry`")]
 fn detail(decoded: Result<&Payload, &String>) -> Value {
-    use quorate_core::LogEntry;
     match decoded {
         Ok(Payload::Blank) => json!({ "kind": "blank" }),
         Ok(Payload::Membership(membership)) => {
@@ -190,31 +176,25 @@ fn detail(decoded: Result<&Payload, &String>) -> Value {
             json!({ "kind": "membership", "voters": voters, "learners": learners })
         }
         Ok(Payload::Control(command)) => json!({ "kind": "control", "hex": hex(command) }),
-        Ok(Payload::Shard(LogEntry::Upgrade(version))) => json!({ "kind": "upgrade", "version": version.get() }),
-        Ok(Payload::Shard(LogEntry::Batch(version, batch))) => {
-            let groups: Vec<Value> = batch.groups.iter().map(group_detail).collect();
-            json!({ "kind": "batch", "version": version.get(), "stamp_us": batch.stamp.0, "groups": groups })
+        Ok(Payload::Shard(ShardEntry::Upgrade(version))) => json!({ "kind": "upgrade", "version": version.get() }),
+        Ok(Payload::Shard(entry @ ShardEntry::Steps(_))) => {
+            let steps: Vec<Value> = entry.steps().iter().map(step_detail).collect();
+            json!({ "kind": "batch", "version": entry.version().get(), "sequence": entry.sequence(), "steps": steps })
         }
-        Ok(Payload::Shard(LogEntry::Policies { stamp, change })) => {
+        Ok(Payload::Shard(ShardEntry::Policies { stamp, change })) => {
             let (version, change) = (change.version().0, format!("{change:?}"));
             json!({ "kind": "policies", "stamp_us": stamp.0, "policy_version": version, "change": change })
         }
-        Ok(Payload::Shard(LogEntry::OpenEscrow { stamp })) => json!({ "kind": "open_escrow", "stamp_us": stamp.0 }),
-        Ok(Payload::Shard(LogEntry::OpenEscrowFor { stamp, policies })) => {
+        Ok(Payload::Shard(ShardEntry::OpenEscrow { stamp })) => json!({ "kind": "open_escrow", "stamp_us": stamp.0 }),
+        Ok(Payload::Shard(ShardEntry::OpenEscrowFor { stamp, policies })) => {
             let policies: Vec<u32> = policies.iter().map(|policy| policy.0).collect();
             json!({ "kind": "open_escrow", "stamp_us": stamp.0, "policies": policies })
         }
-        Ok(Payload::Shard(LogEntry::Escrowed { sequence, steps })) => {
-            json!({ "kind": "escrowed", "sequence": sequence, "steps": steps.iter().map(step_detail).collect::<Vec<_>>() })
-        }
-        Ok(Payload::Shard(LogEntry::Steps { steps })) => {
-            json!({ "kind": "steps", "steps": steps.iter().map(step_detail).collect::<Vec<_>>() })
-        }
-        Ok(Payload::Shard(LogEntry::CloseEscrow { sequence })) => {
+        Ok(Payload::Shard(ShardEntry::CloseEscrow { sequence })) => {
             json!({ "kind": "close_escrow", "sequence": sequence })
         }
-        Ok(Payload::Shard(LogEntry::Forfeit { stamp })) => json!({ "kind": "forfeit", "stamp_us": stamp.0 }),
-        Ok(Payload::Shard(LogEntry::Split { stamp, child, at })) => {
+        Ok(Payload::Shard(ShardEntry::Forfeit { stamp })) => json!({ "kind": "forfeit", "stamp_us": stamp.0 }),
+        Ok(Payload::Shard(ShardEntry::Split { stamp, child, at })) => {
             json!({ "kind": "split", "stamp_us": stamp.0, "child": child.0, "first_hash": format!("{at:016x}") })
         }
         Ok(other) => json!({ "kind": "other", "entry": format!("{other:?}") }),
@@ -222,25 +202,28 @@ fn detail(decoded: Result<&Payload, &String>) -> Value {
     }
 }
 
-#[allow(deprecated, reason = "the released output format shows commands and operations apart")]
-fn step_detail(step: &quorate_core::Step) -> Value {
-    let operations = step.operations.iter().map(|(place, operation)| {
-        json!({ "place": place, "kind": kind(&operation.clone().into()), "operation": format!("{operation:?}") })
-    });
-    let (group, operations) = (group_detail(&step.group), operations.collect::<Vec<_>>());
-    json!({ "stamp_us": step.stamp.0, "early": step.early, "group": group, "operations": operations })
+fn steps_label(entry: &ShardEntry) -> String {
+    let steps = entry.steps();
+    match (entry.sequence(), steps.first()) {
+        (Some(sequence), _) => {
+            let early = steps.iter().filter(|step| step.early).count();
+            format!("escrowed {sequence}, {early} of {} steps early", steps.len())
+        }
+        (None, Some(first)) => format!("batch at {}", first.stamp.0),
+        (None, None) => "empty batch".to_owned(),
+    }
 }
 
-#[allow(deprecated, reason = "the released output format shows commands and operations apart")]
-fn group_detail(group: &quorate_core::CommandGroup) -> Value {
-    let frame = group.frame.map(|frame| {
+fn step_detail(step: &ShardStep) -> Value {
+    let frame = step.group.frame.map(|frame| {
         let (session, sequence, lowest) = (frame.session.0, frame.sequence.0, frame.lowest_unanswered.0);
         json!({ "session": session, "sequence": sequence, "lowest_unanswered": lowest })
     });
-    let commands = group.commands.iter().map(|(place, command)| {
-        json!({ "place": place, "kind": kind(&command.clone().into()), "command": format!("{command:?}") })
-    });
-    json!({ "frame": frame, "commands": commands.collect::<Vec<_>>() })
+    let command = |(place, command): &(u32, ShardCommand)| {
+        json!({ "place": place, "kind": kind(command), "command": format!("{command:?}") })
+    };
+    let commands: Vec<Value> = step.group.commands.iter().map(command).collect();
+    json!({ "stamp_us": step.stamp.0, "early": step.early, "frame": frame, "commands": commands })
 }
 
 /// Lists how often each kind of command occurs in `entry`.
@@ -271,8 +254,8 @@ fn kind(command: &ShardCommand) -> &'static str {
         C::Reset { .. } | C::ResetAndCount { .. } | C::Clear { .. } => "reset",
         C::SetOverride { .. } => "set_override",
         C::RemoveOverride { .. } => "remove_override",
-        C::ChangePolicies(PolicyChange::Install(_)) => "install",
-        C::ChangePolicies(PolicyChange::Amend { .. }) => "amend",
+        C::ChangePolicies(change) if change.is_amendment() => "amend",
+        C::ChangePolicies(_) => "install",
         C::OpenNextSession | C::OpenSession => "open_session",
         C::CloseSession(_) => "close_session",
         C::Bounds(_) => "bounds",
@@ -294,12 +277,10 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[cfg(test)]
-#[allow(deprecated, reason = "the released `Payload` holds a `LogEntry`")]
 mod tests {
     use bytes::Bytes;
     use quorate_core::{
-        Batch, Check, Command, CommandGroup, Fingerprint, Index, LogEntry, Operation, PolicyCatalog, PolicyId,
-        ShardVersion, Stamp, Step, Term,
+        Check, CommandList, Fingerprint, Index, PolicyChange, PolicyDefs, PolicyId, ShardVersion, Stamp, Term,
     };
     use quorate_node::log::EntryKind;
 
@@ -311,9 +292,8 @@ mod tests {
 
     #[test]
     fn each_entry_prints_as_one_line() {
-        let commands =
-            vec![(0, Command::Check(Check::default())), (1, Command::Tick), (2, Command::Check(Check::default()))];
-        let batch = Batch { stamp: Stamp(5), groups: vec![CommandGroup { frame: None, commands }] };
+        let check = || ShardCommand::Check(Check::default());
+        let batch = ShardEntry::batch(ShardVersion::FIRST, Stamp(5), [CommandList::of([check(), ShardCommand::Tick, check()])]);
         let mut bytes = Vec::new();
         batch.encode(&mut bytes);
         let length = bytes.len();
@@ -329,37 +309,37 @@ mod tests {
 
     #[test]
     fn entries_of_later_shard_versions_are_printed() {
-        let line = |format, shard_entry: &LogEntry| {
+        let line = |format, shard_entry: &ShardEntry| {
             let mut bytes = Vec::new();
             shard_entry.encode(&mut bytes);
             entry_line(format, GroupId(1), entry(EntryKind::Proposal, bytes.into()))
         };
         let version = ShardVersion::for_cluster(3);
-        let upgrade = LogEntry::Upgrade(version);
+        let upgrade = ShardEntry::Upgrade(version);
         assert_eq!(line(Format::Text, &upgrade), "  2.9  upgrade to version 3");
         assert!(line(Format::Jsonl, &upgrade).contains(r#"{"kind":"upgrade","version":3}"#));
-        let batch = LogEntry::Batch(version, Batch { stamp: Stamp(5), groups: Vec::new() });
-        assert!(line(Format::Jsonl, &batch).contains(r#""kind":"batch","stamp_us":5,"version":3"#));
+        let batch = ShardEntry::batch(version, Stamp(5), []);
+        assert!(line(Format::Jsonl, &batch).contains(r#""kind":"batch","sequence":null,"steps":[],"version":3"#));
 
-        let (stamp, change) = (Stamp(5), PolicyChange::Install(PolicyCatalog::default()));
-        let step = |early| Step::new(stamp, CommandGroup { frame: None, commands: vec![(0, Command::Tick)] }, early);
-        let escrowed = LogEntry::Escrowed { sequence: 4, steps: vec![step(true), step(false)] };
+        let (stamp, change) = (Stamp(5), PolicyChange::new(&PolicyDefs::default(), &PolicyDefs::default()));
+        let step = |early| ShardStep::new(stamp, CommandList::of([ShardCommand::Tick]), early);
+        let escrowed = ShardEntry::escrowed(4, vec![step(true), step(false)]);
         for (entry, text, json) in [
-            (LogEntry::Policies { stamp, change }, "policies of version 0 at 5, 7 bytes", r#""kind":"policies""#),
-            (LogEntry::OpenEscrow { stamp }, "open escrow at 5", r#"{"kind":"open_escrow","stamp_us":5}"#),
+            (ShardEntry::Policies { stamp, change }, "policies of version 0 at 5, 7 bytes", r#""kind":"policies""#),
+            (ShardEntry::OpenEscrow { stamp }, "open escrow at 5", r#"{"kind":"open_escrow","stamp_us":5}"#),
             (
-                LogEntry::OpenEscrowFor { stamp, policies: [2, 7].map(quorate_core::PolicyId).to_vec() },
+                ShardEntry::OpenEscrowFor { stamp, policies: [2, 7].map(quorate_core::PolicyId).to_vec() },
                 "open escrow at 5 for p2, p7",
                 r#"{"kind":"open_escrow","policies":[2,7],"stamp_us":5}"#,
             ),
-            (escrowed, "escrowed 4, 1 of 2 steps early: 2 tick, 18 bytes", r#""sequence":4,"steps":[{"early":true"#),
-            (LogEntry::CloseEscrow { sequence: 5 }, "close escrow 5", r#"{"kind":"close_escrow","sequence":5}"#),
+            (escrowed, "escrowed 4, 1 of 2 steps early: 2 tick, 18 bytes", r#""sequence":4,"steps":[{"commands""#),
+            (ShardEntry::CloseEscrow { sequence: 5 }, "close escrow 5", r#"{"kind":"close_escrow","sequence":5}"#),
             (
-                LogEntry::Split { stamp, child: quorate_core::ShardId(4), at: 1 << 62 },
+                ShardEntry::Split { stamp, child: quorate_core::ShardId(4), at: 1 << 62 },
                 "split at 5: shard 4 gets the hashes from 4000000000000000",
                 r#"{"child":4,"first_hash":"4000000000000000","kind":"split","stamp_us":5}"#,
             ),
-            (LogEntry::Forfeit { stamp }, "forfeit at 5", r#"{"kind":"forfeit","stamp_us":5}"#),
+            (ShardEntry::Forfeit { stamp }, "forfeit at 5", r#"{"kind":"forfeit","stamp_us":5}"#),
         ] {
             assert_eq!(line(Format::Text, &entry), format!("  2.9  {text}"));
             assert!(line(Format::Jsonl, &entry).contains(json), "{}", line(Format::Jsonl, &entry));
@@ -368,11 +348,11 @@ mod tests {
 
     #[test]
     fn operations_are_printed_with_the_commands() {
-        let reset = Operation::Reset { policy: PolicyId(1), key: Fingerprint::default() };
-        let step = Step::new(Stamp(5), CommandGroup { frame: None, commands: vec![(0, Command::Tick)] }, false);
-        let payload = Payload::Shard(LogEntry::Steps { steps: vec![step.with_operations(vec![(1, reset)])] });
-        assert_eq!(summary(Ok(&payload), 9), "1 steps: 1 reset, 1 tick, 9 bytes");
-        assert_eq!(detail(Ok(&payload))["steps"][0]["operations"][0]["kind"], "reset");
+        let reset = ShardCommand::ResetAndCount { policy: PolicyId(1), key: Fingerprint::default() };
+        let commands = CommandList::of([ShardCommand::Tick, reset]);
+        let payload = Payload::Shard(ShardEntry::batch(ShardVersion::NEWEST, Stamp(5), [commands]));
+        assert_eq!(summary(Ok(&payload), 9), "batch at 5: 1 reset, 1 tick, 9 bytes");
+        assert_eq!(detail(Ok(&payload))["steps"][0]["commands"][1]["kind"], "reset");
     }
 
     #[test]

@@ -3,22 +3,20 @@
 //! Each command records the cluster version that it requires. A node that does not support that version must not guess:
 //! it stops applying entries with an error until it is upgraded.
 
-#![allow(deprecated, reason = "the control state and its commands hold policies in their stored form")]
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use prost::Message;
 use quorate_core::{
-    Epoch, HashRange, NodeId, Policy, PolicyDef, PolicyOptions, PolicySpec, PolicyVersion, ShardId, Stamp,
+    Epoch, HashRange, NodeId, PolicyDef, PolicyVersion, ShardId, Stamp,
 };
 use quorate_proto::capabilities::Capabilities;
-use quorate_proto::convert::{spec_from_wire, spec_to_wire};
+use quorate_proto::convert::def_to_wire;
 use quorate_proto::v1::{self, control_command::Command};
 
 use super::tokens::Token;
 use super::topology::{MembershipState, NodeInfo, ShardInfo};
-use super::version::{Feature, FeatureDisabled};
+use super::version::{Feature, FeatureDisabled, SERVING_VERSION};
 
 pub use super::version::COMMANDS_VERSION;
 
@@ -26,7 +24,7 @@ pub use super::version::COMMANDS_VERSION;
 pub(crate) const FIRST_EPOCH: Epoch = Epoch(1);
 
 /// A command to the control group.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum ControlCommand {
     /// Initializes the cluster. Ignored if the cluster is already initialized.
     Genesis(Genesis),
@@ -121,12 +119,10 @@ pub struct Genesis {
 }
 
 /// A change to the policy set.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct PutPolicies {
-    /// Policies to add, or to replace by name. Their IDs are ignored.
-    pub policies: Vec<Policy>,
-    /// The options of those `policies` that have any, by name.
-    pub options: BTreeMap<String, PolicyOptions>,
+    /// Policies to add, or to replace by name. Their IDs are ignored. A log can hold invalid ones, which are refused.
+    pub policies: Vec<v1::Policy>,
     /// The caller's capabilities. The change is rejected if it would replace a policy that needs another one.
     pub capabilities: Vec<String>,
     /// Whether to remove every policy that is not in `policies`.
@@ -179,7 +175,7 @@ impl ControlCommand {
     fn feature(&self) -> Option<Feature> {
         match self {
             ControlCommand::Genesis(_) | ControlCommand::RaiseVersion(_) => None,
-            ControlCommand::PutPolicies(put) => Some(Feature::of_policies(put.defs())),
+            ControlCommand::PutPolicies(put) => Some(Feature::of_policies(&put.policies)),
             ControlCommand::AddNode { .. }
             | ControlCommand::NodeArrived(_)
             | ControlCommand::RemoveNode { .. }
@@ -199,6 +195,12 @@ impl ControlCommand {
                 command.feature().filter(|own| own.version() >= of_entry.version()).or(Some(of_entry))
             }
         }
+    }
+
+    /// Returns whether a node proposes this command before the cluster is [served](super::ControlState::is_served). Those
+    /// are the raise, and the changes of nodes and replicas that a removal needs.
+    pub(crate) fn precedes_service(&self) -> bool {
+        matches!(self.feature(), None | Some(Feature::MEMBERSHIP))
     }
 
     /// Checks that a cluster at `cluster_version` may log this command.
@@ -268,7 +270,7 @@ impl ControlCommand {
         let command = match wire.command {
             None => Err(malformed("the command field is missing")),
             Some(Command::Genesis(genesis)) => Genesis::from_wire(genesis, wire.needs).map(ControlCommand::Genesis),
-            Some(Command::PutPolicies(put)) => PutPolicies::from_wire(put).map(ControlCommand::PutPolicies),
+            Some(Command::PutPolicies(put)) => Ok(ControlCommand::PutPolicies(PutPolicies::from_wire(put))),
             Some(Command::AddNode(v1::AddNode { address, zone })) => Ok(ControlCommand::AddNode { address, zone }),
             Some(Command::NodeArrived(node)) => Ok(ControlCommand::NodeArrived(NodeId(node))),
             Some(Command::RemoveNode(v1::RemoveNode { node, heir, undo })) => {
@@ -359,43 +361,19 @@ impl Genesis {
 impl PutPolicies {
     /// Returns the change that adds or replaces `policies`, for a caller that knows every feature of this build.
     pub fn new<'a>(policies: impl IntoIterator<Item = &'a PolicyDef>) -> PutPolicies {
-        PutPolicies::of(policies.into_iter().map(PolicySpec::from))
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `new`")]
-    pub fn of(specs: impl IntoIterator<Item = PolicySpec>) -> PutPolicies {
-        let mut put = PutPolicies::default().by(&Capabilities::current(), COMMANDS_VERSION);
-        for PolicySpec { policy, options, .. } in specs {
-            if !options.is_empty() {
-                put.options.insert(policy.name.clone(), options);
-            }
-            put.policies.push(policy);
-        }
-        put
+        let policies = policies.into_iter().map(def_to_wire).collect();
+        PutPolicies { policies, ..PutPolicies::default() }.by(&Capabilities::current(), COMMANDS_VERSION)
     }
 
     /// Records the capabilities of `caller`. Those that need more than `cluster_version` are left out, so that an older
     /// cluster logs only fields that all its nodes know.
     pub(crate) fn by(self, caller: &Capabilities, cluster_version: u32) -> PutPolicies {
-        PutPolicies { capabilities: caller.usable_at(cluster_version).map(str::to_owned).collect(), ..self }
-    }
-
-    /// Returns the policies to add or replace.
-    pub(crate) fn defs(&self) -> impl Iterator<Item = PolicyDef> {
-        self.specs().map(PolicyDef::from)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "the stored form of the policies")]
-    pub fn specs(&self) -> impl Iterator<Item = PolicySpec> {
-        let options = |policy: &Policy| self.options.get(&policy.name).cloned().unwrap_or_default();
-        self.policies.iter().map(move |policy| PolicySpec::new(policy.clone(), options(policy)))
+        PutPolicies { capabilities: caller.usable_at(cluster_version.max(SERVING_VERSION)).map(str::to_owned).collect(), ..self }
     }
 
     fn to_wire(&self) -> v1::PutPolicies {
         v1::PutPolicies {
-            policies: self.specs().map(|spec| spec_to_wire(&spec)).collect(),
+            policies: self.policies.clone(),
             capabilities: self.capabilities.clone(),
             prune: self.prune,
             remove: self.remove.clone(),
@@ -405,16 +383,15 @@ impl PutPolicies {
         }
     }
 
-    fn from_wire(wire: v1::PutPolicies) -> Result<PutPolicies, ControlDecodeError> {
-        let specs: Result<Vec<PolicySpec>, _> = wire.policies.iter().map(spec_from_wire).collect();
-        Ok(PutPolicies {
+    fn from_wire(wire: v1::PutPolicies) -> PutPolicies {
+        PutPolicies {
+            policies: wire.policies,
             capabilities: wire.capabilities,
             prune: wire.prune,
             remove: wire.remove,
             expected_version: (wire.expected_version > 0).then_some(PolicyVersion(wire.expected_version)),
             at: Stamp(wire.at_us),
-            ..PutPolicies::of(specs.map_err(malformed)?)
-        })
+        }
     }
 }
 

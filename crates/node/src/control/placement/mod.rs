@@ -43,7 +43,6 @@ use super::command::{ControlCommand, node_from_wire};
 use super::majority::Majority;
 use super::state::ControlState;
 use super::topology::{MembershipState, NodeInfo, ShardInfo};
-use super::version::MAX_AUTOMATIC_VERSION;
 use crate::caps;
 use crate::fitness::{LINK_DOWN, Ranking};
 
@@ -91,7 +90,6 @@ pub(crate) fn next_with_backoff(
 ) -> Vec<Step> {
     let planner = Planner::new(state, status, backoff);
     let mut steps: Vec<Step> = planner.moves_in_progress().collect();
-    steps.extend(planner.version());
     steps.extend(planner.forget_node());
     // A leaderless shard may be stuck forever, so its move does not count toward the limit.
     let moves = state.shards.iter().filter(|shard| shard.moving && planner.leader(shard.id).is_some()).count();
@@ -186,14 +184,6 @@ impl<'a> Planner<'a> {
         let others: Vec<NodeId> = shard.replicas.iter().copied().filter(|node| *node != leaving).collect();
         let are_others_up = others.iter().all(|node| self.is_reachable(*node));
         (shard.replicas.len().is_multiple_of(2) && is_on_all && are_others_up).then_some((shard.id, others))
-    }
-
-    /// Returns a step that raises the cluster version, as far as it rises without an operator.
-    fn version(&self) -> Option<Step> {
-        let all = self.state.nodes.values().filter(|node| node.standing != MembershipState::Joining);
-        let known = all.map(|node| self.nodes.get(&node.id).map_or(0, |status| status.commands_version));
-        let version = known.min()?.min(MAX_AUTOMATIC_VERSION);
-        (version > self.state.cluster_version).then_some(Step::Agree(ControlCommand::RaiseVersion(version)))
     }
 
     /// Returns a step that forgets a leaving node that holds no replica and no vote.

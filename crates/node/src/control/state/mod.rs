@@ -3,14 +3,13 @@
 //! It uses no I/O, clock or randomness, so every node reaches the same state from the same commands. The proposer
 //! generates any secrets and cluster IDs, and passes them in the command.
 
-#![allow(deprecated, reason = "the control state and its commands hold policies in their stored form")]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync;
 
 use quorate_core::{
-    Epoch, NodeId, PolicyCatalog, PolicyDefs, PolicyId, PolicySet, PolicyVersion, Ring, RingError, RingSecret, ShardId,
+    Epoch, NodeId, PolicyDefs, PolicyId, PolicyVersion, Ring, RingError, RingSecret, ShardId,
     TableSecret,
 };
 use quorate_proto::v1::{AuditEntry, RevokedCertificate};
@@ -44,9 +43,6 @@ pub struct ControlState {
     pub nodes: BTreeMap<NodeId, NodeInfo>,
     /// The shards, sorted by hash range.
     pub shards: Vec<ShardInfo>,
-    #[doc(hidden)]
-    #[deprecated(note = "use `policy_defs`")]
-    pub policies: sync::Arc<PolicySet>,
     /// The last assigned policy ID.
     pub last_policy: PolicyId,
     /// The most recent policy changes, oldest first. Holds at most [`caps::POLICY_HISTORY`] records.
@@ -57,7 +53,7 @@ pub struct ControlState {
     pub last_node: NodeId,
     /// The target number of replicas per shard, reached once there are enough nodes.
     pub replicas: u32,
-    pub(super) defs: PolicyDefs,
+    pub(super) policies: PolicyDefs,
     /// The authors of the most recent policy changes, and the definitions that they replaced.
     pub(crate) revisions: Revisions,
     pub(crate) tokens: Tokens,
@@ -67,7 +63,8 @@ pub struct ControlState {
     pub(crate) splits: Splits,
     /// The nodes that have been down for so long that their replicas are rebuilt elsewhere. All are in `nodes`.
     pub(crate) lost: BTreeSet<NodeId>,
-    /// The cluster version at which the cluster was created, or 0 if that was before [`Feature::REPAIR`].
+    /// The cluster version at which the cluster was created, or 0 if that was before [`Feature::REPAIR`]. It is
+    /// only stored.
     pub(crate) initial_version: u32,
     pub(super) ring_secret: [u8; 16],
     pub(super) table_secret: [u8; 16],
@@ -117,7 +114,7 @@ impl fmt::Debug for ControlState {
             .field("epoch", &self.epoch)
             .field("nodes", &self.nodes)
             .field("shards", &self.shards)
-            .field("policies", &self.policies.version)
+            .field("policies", &self.policies.version())
             .finish_non_exhaustive()
     }
 }
@@ -135,27 +132,13 @@ impl ControlState {
 
     /// Returns the current policies.
     pub fn policy_defs(&self) -> &PolicyDefs {
-        &self.defs
+        &self.policies
     }
 
     /// Replaces the policies. Earlier versions can no longer be rebuilt afterward.
-    pub(crate) fn replace_policies(&mut self, policies: PolicyDefs) {
+    pub fn replace_policies(&mut self, policies: PolicyDefs) {
         self.revisions = Revisions::default();
-        self.install(policies);
-    }
-
-    fn install(&mut self, policies: PolicyDefs) {
-        (self.policies, self.defs) = (sync::Arc::clone(policies.stored().set()), policies);
-    }
-
-    /// Returns the policies to store or to change, which include any edit of the released public field.
-    pub(super) fn edited_policies(&self) -> PolicyDefs {
-        let stored = self.defs.stored();
-        if sync::Arc::ptr_eq(&self.policies, stored.set()) {
-            return self.defs.clone();
-        }
-        let options = stored.all_options().map(|(id, options)| (id, options.clone()));
-        PolicyCatalog::new(sync::Arc::clone(&self.policies), options).into()
+        self.policies = policies;
     }
 
     /// Returns the sequence number of the newest audit entry, or 0 if there is none.
@@ -320,7 +303,7 @@ impl ControlState {
     }
 
     fn put_policies(&mut self, put: &PutPolicies, audit: Option<AuditEntry>) -> ControlAnswer {
-        let before = self.edited_policies();
+        let before = self.policies.clone();
         let (set, last_policy, changes) = match next_policies(&before, self.last_policy, put) {
             Ok(next) => next,
             Err(refusal) => return ControlAnswer::Refused(refusal),
@@ -336,7 +319,7 @@ impl ControlState {
             }
             let entries = audit.into_iter().map(|entry| audit_entry(entry, version, &changes)).collect();
             self.audit.append(entries, self.cluster_version);
-            self.install(set);
+            self.policies = set;
             self.last_policy = last_policy;
         }
         ControlAnswer::Policies { version, changes }
@@ -347,7 +330,7 @@ impl ControlState {
     /// # Errors
     /// Returns the reason why the change would be rejected.
     pub fn preview(&self, put: &PutPolicies) -> Result<Vec<Change>, ControlRefusal> {
-        next_policies(&self.edited_policies(), self.last_policy, put).map(|(_, _, changes)| changes)
+        next_policies(&self.policies.clone(), self.last_policy, put).map(|(_, _, changes)| changes)
     }
 }
 
@@ -377,7 +360,6 @@ pub(crate) fn check_ring(shards: &[ShardInfo]) -> Result<(), LayoutError> {
     Ok(())
 }
 
-pub use super::compat::*;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -235,11 +235,10 @@ async fn dump_reads_a_stopped_log_without_modifying_it() {
     assert_eq!(dumped.groups().len(), 1);
     let entries = dumped.entries(GROUP, 0, 10).await.unwrap();
     assert_eq!(entries, [blank, proposal]);
-    assert!(matches!(dump::decode(GROUP, entries[0].clone()), Ok(dump::Dumped::Blank)));
-    let decoded = dump::decode(GROUP, entries[1].clone()).unwrap();
-    #[allow(deprecated, reason = "the released `Dumped` holds a `Batch`")]
-    let batch = quorate_core::Batch { stamp: quorate_core::Stamp(5), groups: vec![] };
-    assert!(matches!(decoded, dump::Dumped::Batch(found) if found == batch));
+    assert!(matches!(dump::decode_payload(GROUP, entries[0].clone()), Ok(dump::Payload::Blank)));
+    let decoded = dump::decode_payload(GROUP, entries[1].clone()).unwrap();
+    let batch = quorate_core::ShardEntry::batch(quorate_core::ShardVersion::FIRST, quorate_core::Stamp(5), []);
+    assert!(matches!(decoded, dump::Payload::Shard(found) if found == batch));
     assert_eq!(dumped.entries(GROUP, 1, 1).await.unwrap().len(), 1);
     assert_eq!(dumped.entries(GroupId(9), 0, 10).await.unwrap(), []);
     assert_eq!(memory.changes(), changes, "the dump did not modify the disk");

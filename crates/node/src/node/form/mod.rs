@@ -236,7 +236,6 @@ async fn join(node: &Node, cluster: ClusterId, members: &[Candidate]) -> Result<
             Ok(()) => return Ok(()),
             Err(AttemptError::Local(error)) => return Err(Wait::Fatal(Failure::Failed(error.to_string()))),
             Err(AttemptError::Member(JoinError::Removed(why))) => return Err(Wait::Fatal(Failure::Removed(why))),
-            // Go on after a refusal too: a member of release 0.1.0 refuses to replace a node, but a newer one may do it.
             Err(AttemptError::Member(error)) => _ = problem.get_or_insert(error),
         }
     }

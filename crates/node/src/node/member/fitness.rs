@@ -25,7 +25,7 @@ impl RunningMember {
         locked(&self.fitness)
     }
 
-    /// Returns the response to a peer's probe. A probe is a call for the clock, which nodes of all releases answer.
+    /// Returns the response to a peer's probe. A probe is a call for the clock.
     pub(in crate::node) fn answer_probe(&self) -> Bytes {
         [&clock_to_wire(&*self.env.clock)[..], &self.fitness().observations().encode_to_vec()].concat().into()
     }
@@ -46,7 +46,7 @@ impl RunningMember {
             }
             member.judge(member.measure(due, leader_zone.as_deref()));
             member.publish_ranking();
-            let gives_way = member.fitness().gives_way(member.control_leadership().leader);
+            let gives_way = member.fitness().gives_way();
             if gives_way && transfer.as_ref().is_none_or(JoinHandle::is_finished) {
                 transfer = Some(task::spawn(member.give_way()));
             }

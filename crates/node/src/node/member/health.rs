@@ -1,9 +1,8 @@
 //! A member's status, metrics, warnings and advice, and the task that monitors its disk.
 //!
-//! Warnings and advice have a code and a remedy, and are also sent as text for released tools. `docs/cli.md` lists the
+//! Warnings and advice have a code and a remedy, and are also sent as text. `docs/cli.md` lists the
 //! codes. The disk's warnings are built by [`DiskGuard`](crate::node::disk_guard::DiskGuard).
 
-#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,6 +15,7 @@ use tokio::time::Instant;
 use super::RunningMember;
 use super::recovery::saved_state;
 use crate::clock::lag;
+use crate::control::SERVING_VERSION;
 use crate::control::placement::pool;
 use crate::control::placement::repair::{DISK_FULL, DISK_HUNG};
 use crate::disk::Files;
@@ -24,6 +24,7 @@ use crate::mutex::locked;
 use crate::node::disk_guard::{SyncSample, log_slow_disk, refuses_files};
 use crate::node::member_file::MemberFile;
 use crate::node::replica::{Replica, status_to_wire};
+use crate::node::upgrade::UPGRADE_PENDING;
 use crate::raft::{config, snapshots};
 use crate::shares::{Pressure, ReplicaShares, Totals};
 use crate::{caps, memory};
@@ -94,7 +95,7 @@ impl RunningMember {
         self.metrics.time_behind_us.store(self.time_behind().0, Ordering::Relaxed);
         MemberReading {
             status: self.status(),
-            policies: Arc::clone(&self.state().policies),
+            policies: self.state().policy_defs().clone(),
             space: locked(&self.disk_guard).space(),
             tally: Arc::clone(&self.metrics),
             log_syncs: self.log.sync_times(),
@@ -132,6 +133,22 @@ impl RunningMember {
         self.is_dns_stale.store(is_stale, Ordering::Relaxed);
     }
 
+    /// Records why the cluster has not reached the version at which this node serves. Returns whether that is new.
+    pub(in crate::node) fn set_upgrade_obstacle(&self, obstacle: &str) -> bool {
+        locked(&self.upgrade_obstacle).replace(obstacle.to_owned()).is_none_or(|old| old != obstacle)
+    }
+
+    /// Returns the warning of a node that serves nothing, because the cluster version is too low.
+    fn upgrade_warning(&self) -> Option<NodeProblem> {
+        let state = self.state();
+        (state.is_initialized() && !state.is_served()).then(|| {
+            let version = state.cluster_version;
+            let summary = format!("it serves only from cluster version {SERVING_VERSION} on, but that is {version}");
+            let obstacle = locked(&self.upgrade_obstacle);
+            NodeProblem::new(UPGRADE_PENDING, summary, obstacle.as_deref().unwrap_or("wait until it has raised the version"))
+        })
+    }
+
     /// Returns the problems that make this node unfit. A node with warnings receives no new replicas, and its
     /// leaderships move to other nodes where possible.
     pub(super) fn warnings(&self) -> Vec<NodeProblem> {
@@ -166,7 +183,7 @@ impl RunningMember {
             let summary = "its log waits for disk space, so it stores no entry and counts toward no quorum";
             NodeProblem::new(DISK_FULL, summary, "free space or inodes on its disk, and it resumes by itself")
         });
-        let others = [hung, full, skew, isolated, stops, starting, self.fitness().warning()];
+        let others = [hung, full, skew, isolated, stops, starting, self.upgrade_warning(), self.fitness().warning()];
         locked(&self.disk_guard).warnings().chain(others.into_iter().flatten()).collect()
     }
 

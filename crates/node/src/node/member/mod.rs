@@ -53,6 +53,7 @@ use crate::metrics::ShardMetrics;
 use crate::raft::dispatch::NodeCalls;
 use crate::raft::snapshots::SnapshotFiles;
 use crate::raft::{Applied, ControlMachine, Dispatch, Group, Leadership, ProposeError, config};
+use crate::services::UPGRADING;
 use crate::services::ingress::Ingress;
 use crate::services::registry::ShardRegistry;
 use crate::services::topology::TopologySender;
@@ -97,6 +98,8 @@ pub(super) struct RunningMember {
     is_stopping: AtomicBool,
     /// Whether clients and peers may still resolve the node's name to its previous IP address.
     is_dns_stale: AtomicBool,
+    /// The reason why the cluster has not reached the version at which this node serves.
+    upgrade_obstacle: Mutex<Option<String>>,
     /// Whether the previous process ended without handing over its leaderships.
     has_crashed: bool,
     failed: Failed,
@@ -191,6 +194,7 @@ impl RunningMember {
             metrics: Arc::default(),
             is_stopping: AtomicBool::new(false),
             is_dns_stale: AtomicBool::new(false),
+            upgrade_obstacle: Mutex::default(),
             has_crashed,
             failed,
         });
@@ -265,6 +269,9 @@ impl RunningMember {
         }
         if let Err(disabled) = command.ensure_allowed(self.state().cluster_version) {
             return Ok(ControlAnswer::Refused(ControlRefusal::Conflict(disabled.to_string())));
+        }
+        if !self.state().is_served() && !command.precedes_service() {
+            return Ok(ControlAnswer::Refused(ControlRefusal::Conflict(UPGRADING.to_owned())));
         }
         let proposal = match command {
             // A late entry would bring an erased key back into the log, which may have been scrubbed already.

@@ -74,6 +74,6 @@ impl ActivePolicies {
 /// Returns the policy of each limit that the group's checks name.
 pub(super) fn checked_policies(group: &CommandList) -> impl Iterator<Item = PolicyId> {
     let limits =
-        group.commands.iter().filter_map(|(_, command)| command.as_early_check()).flat_map(|(check, _)| &check.limits);
+        group.commands.iter().filter_map(|(_, command)| command.early_check()).flat_map(|command| &command.check().limits);
     limits.map(|limit| limit.policy)
 }

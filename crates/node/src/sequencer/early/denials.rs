@@ -63,7 +63,7 @@ impl DeniedKeys {
         if uncommitted.clone().any(|contents| contents.may_restore_allowance) {
             return;
         }
-        let mut candidates = self.candidates(batch, S::DENIES_WITH_OPTIONS);
+        let mut candidates = self.candidates(batch);
         if uncommitted.clone().any(|contents| contents.has_early_grants) {
             // The applied state lacks grants that callers have seen, so its `remaining` and `retry_after` may be stale.
             candidates.retain(|candidate| !uses_escrow(&context.policies, candidate.check));
@@ -84,7 +84,7 @@ impl DeniedKeys {
     }
 
     /// Returns the checks in `batch` that may qualify for an early denial.
-    fn candidates<'b>(&self, batch: &'b [QueuedFrame], with_options: bool) -> Vec<DenialCandidate<'b>> {
+    fn candidates<'b>(&self, batch: &'b [QueuedFrame]) -> Vec<DenialCandidate<'b>> {
         let mut candidates = Vec::new();
         for (at, submission) in batch.iter().enumerate() {
             let may_deny = is_eligible(submission);
@@ -97,7 +97,7 @@ impl DeniedKeys {
                     continue;
                 };
                 let check = command.check();
-                if may_deny && self.contains_key_of(check) && (with_options || !command.has_options()) {
+                if may_deny && self.contains_key_of(check) {
                     let frame = submission.group.frame;
                     candidates.push(DenialCandidate { at: (at, nth), frame, place: *place, check, command });
                 }
@@ -144,7 +144,7 @@ pub struct DenialCandidate<'b> {
 impl DenialCandidate<'_> {
     /// Like [`Shard::deny_from_state`] for this check, with its caller's limits and floors.
     pub fn denial(&self, state: &Shard, stamp: Stamp, limits_in_flight: u64) -> Option<Decision> {
-        state.deny_command_from_state(stamp, self.frame, self.command, limits_in_flight)
+        state.deny_from_state(stamp, self.frame, self.command, limits_in_flight)
     }
 }
 

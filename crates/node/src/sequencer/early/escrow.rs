@@ -11,12 +11,12 @@
 //! While it is open, frames become [`Steps`]. While it is closed or closing, they go into plain batches. While it is
 //! opening or being forfeited, they wait in the queue.
 //!
-//! From [`ShardVersion::SHARES`] on, an opening covers only the [active policies](super::demand). If they change, the
+//! An opening covers only the [active policies](super::demand). If they change, the
 //! leader closes the escrow and opens it again as soon as the close is applied.
 
 use std::time::Duration;
 
-use quorate_core::{Applied, Mode, PolicyId, ShardEntry, ShardVersion, Stamp};
+use quorate_core::{Applied, Mode, PolicyId, ShardEntry, Stamp};
 use tokio::time::Instant;
 
 use super::demand::{ActivePolicies, Demand};
@@ -44,8 +44,8 @@ pub(in crate::sequencer) struct Escrow {
     demand: Demand,
     /// Not empty while the escrow is closing or closed only if it is to be opened again.
     active: ActivePolicies,
-    /// The policies that the last opening named, or `None` if it covers all.
-    opened: Option<Vec<PolicyId>>,
+    /// The policies that the last opening named.
+    opened: Vec<PolicyId>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl Escrow {
     pub(in crate::sequencer) fn new(shard: &impl Proposer) -> Self {
         let phase = horizon(shard).map_or(Phase::Closed, |_| Phase::Forfeiting { due_at: Instant::now() });
         let (demand, active) = Default::default();
-        Escrow { phase, steps: None, handover: shard.handover(), handover_delay: None, demand, active, opened: None }
+        Escrow { phase, steps: None, handover: shard.handover(), handover_delay: None, demand, active, opened: Vec::new() }
     }
 
     /// Returns the steps while the escrow is open.
@@ -114,7 +114,7 @@ impl Escrow {
                 self.active.retain(|policy| has_escrow(context, policy));
                 self.active.advance(now);
                 let has_changed =
-                    self.opened.as_ref().is_some_and(|opened| !self.active.ids().eq(opened.iter().copied()));
+                    !self.active.ids().eq(self.opened.iter().copied());
                 if has_changed || self.active.is_empty() {
                     return self.propose_close(context, pipeline);
                 }
@@ -162,21 +162,15 @@ impl Escrow {
         let mut active = std::mem::take(&mut self.active);
         // On a log that is slower than the horizon is long, every stamp would be beyond the committed horizon.
         let is_log_fast_enough = pipeline.baseline_latency() < quorate_core::caps::ESCROW_HORIZON;
-        // An opening for all policies must not follow the upgrade that would allow a narrower one.
-        let version = context.shard.version();
-        let is_changing = pipeline.changes_policies() || version < *context.shard.allowed_version().borrow();
-        if !is_log_fast_enough || is_changing || !context.shard.has_lease(context.term) {
+        if !is_log_fast_enough || pipeline.changes_policies() || !context.shard.has_lease(context.term) {
             return;
         }
         let (now, stamp) = context.stamp();
         active.add(self.demand.take(now));
         context.shard.read(|shard, _| active.retain(|policy| shard.may_open_escrow(stamp, policy)));
         let Some(delay) = (!active.is_empty()).then(|| self.handover.delay()).flatten() else { return };
-        self.opened = (version >= ShardVersion::SHARES).then(|| active.ids().collect());
-        let entry = match self.opened.clone() {
-            Some(policies) => ShardEntry::OpenEscrowFor { stamp, policies },
-            None => ShardEntry::OpenEscrow { stamp },
-        };
+        self.opened = active.ids().collect();
+        let entry = ShardEntry::OpenEscrowFor { stamp, policies: self.opened.clone() };
         pipeline.push(context, entry, Contents::default(), now);
         context.separate_stamps();
         (self.phase, self.handover_delay, self.active) = (Phase::Opening, Some(delay), active);
@@ -221,7 +215,7 @@ impl Escrow {
         applied: &Applied,
     ) {
         match (entry, self.phase) {
-            (ShardEntry::OpenEscrow { stamp } | ShardEntry::OpenEscrowFor { stamp, .. }, Phase::Opening) => {
+            (ShardEntry::OpenEscrowFor { stamp, .. }, Phase::Opening) => {
                 self.active.advance(Instant::now());
                 (self.phase, self.steps) =
                     (Phase::Open { flush_at: next_flush(context.now()) }, Some(Steps::new(*stamp)));
@@ -249,7 +243,7 @@ impl Escrow {
     ) {
         let delay = match entry {
             ShardEntry::Forfeit { .. } => caps::TICK_MIN_INTERVAL,
-            ShardEntry::OpenEscrow { .. } | ShardEntry::OpenEscrowFor { .. } => Duration::ZERO,
+            ShardEntry::OpenEscrowFor { .. } => Duration::ZERO,
             _ if was_ignored || entry.sequence().is_some() => Duration::ZERO,
             _ => return,
         };

@@ -260,6 +260,6 @@ impl Steps {
 }
 
 fn peeks(group: &CommandList) -> Vec<u32> {
-    let is_peek = |command: &ShardCommand| command.as_early_check().is_some_and(|(check, _)| check.peek);
+    let is_peek = |command: &ShardCommand| command.early_check().is_some_and(|command| command.check().peek);
     group.commands.iter().filter(|(_, command)| is_peek(command)).map(|(place, _)| *place).collect()
 }

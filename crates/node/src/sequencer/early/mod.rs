@@ -15,6 +15,6 @@ pub(super) fn uses_escrow(policies: &PolicyDefs, check: &Check) -> bool {
 /// Returns the number of checks in `group` that name a policy with escrow.
 fn escrow_checks(policies: &PolicyDefs, group: &CommandList) -> usize {
     let counts =
-        |command: &ShardCommand| command.as_early_check().is_some_and(|(check, _)| uses_escrow(policies, check));
+        |command: &ShardCommand| command.early_check().is_some_and(|command| uses_escrow(policies, command.check()));
     group.commands.iter().filter(|(_, command)| counts(command)).count()
 }

@@ -1,7 +1,6 @@
 //! Tests of the sequencer against a fake shard, whose commits and leadership each test controls.
 
 mod batching;
-mod compat;
 mod early_denials;
 mod escrow;
 mod leader_commands;
@@ -68,7 +67,6 @@ impl Future for Ticket {
 
 impl Proposer for FakeShard {
     type Ticket = Ticket;
-    const DENIES_WITH_OPTIONS: bool = true;
 
     fn id(&self) -> ShardId {
         ShardId(1)
@@ -96,11 +94,6 @@ impl Proposer for FakeShard {
 
     fn stamp(&self) -> Stamp {
         self.inner().state.stamp()
-    }
-
-    #[allow(deprecated, reason = "the trait requires this released method")]
-    fn policies(&self) -> std::sync::Arc<PolicySet> {
-        std::sync::Arc::clone(self.inner().state.policies())
     }
 
     fn bounds(&self) -> Bounds {

@@ -34,7 +34,7 @@ async fn open_calls_reserve_their_base_size() {
         }
     };
     assert_eq!(open_at_once("/quorate.v1.Peer/FetchSnapshot").await, 2, "one address gets half of the budget");
-    assert_eq!(open_at_once("/quorate.v1.Checks/Check").await, 2 * caps::PEER_CALL_BYTES / caps::CALL_BYTES);
+    assert_eq!(open_at_once("/quorate.v1.Limits/Check").await, 2 * caps::PEER_CALL_BYTES / caps::CALL_BYTES);
 }
 
 #[tokio::test]

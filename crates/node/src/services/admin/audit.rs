@@ -1,7 +1,7 @@
 //! Gets audit entries into the control group's log.
 //!
 //! A change that is itself a control command carries its entry, so that both commit or neither does. Any other action
-//! is recorded separately, and is not held up if that fails. Below cluster version 3, entries are only logged.
+//! is recorded separately, and is not held up if that fails.
 
 use std::sync::{Arc, Weak};
 
@@ -17,20 +17,14 @@ use super::status::gather;
 use crate::auth::{Access, Gate, log_entry};
 use crate::caps;
 use crate::control::audit::without_credentials;
-use crate::control::{ControlCommand, ControlState, Feature};
+use crate::control::{ControlCommand, ControlState};
 
-fn has_audit_log(cluster: &dyn Cluster) -> bool {
-    cluster.state().is_some_and(|state| Feature::AUDIT.ensure_allowed(state.cluster_version).is_ok())
-}
-
-/// Attaches `entry` to `command`, if the cluster version allows that.
+/// Attaches `entry` to `command`. A removal before the cluster is served has none, because older nodes may not read it.
 pub(super) fn attach(cluster: &dyn Cluster, command: ControlCommand, entry: &AuditEntry) -> ControlCommand {
-    let allows = |feature: Feature| cluster.state().is_some_and(|state| state.cluster_version >= feature.version());
-    if !allows(Feature::AUDIT) {
+    if command.precedes_service() && cluster.state().is_some_and(|state| !state.is_served()) {
         return command;
     }
-    let entry = if allows(Feature::COMMAND_CREDENTIALS) { entry.clone() } else { without_credentials(entry.clone()) };
-    ControlCommand::Audited { command: Box::new(command), entry }
+    ControlCommand::Audited { command: Box::new(command), entry: entry.clone() }
 }
 
 /// Like [`commit_command`], together with the command's audit entry.
@@ -109,10 +103,10 @@ fn with_unknown_outcome(mut entry: AuditEntry) -> AuditEntry {
     entry
 }
 
-/// Appends `entries` to the audit log, if the cluster has one. Retries until that is confirmed or the node is gone.
+/// Appends `entries` to the audit log, if this node is in a cluster. Retries until that is confirmed or the node is gone.
 async fn append(cluster: &Weak<dyn Cluster>, entries: Vec<AuditEntry>) {
     let command = ControlCommand::AppendAudit(entries.into_iter().map(without_credentials).collect());
-    while let Some(cluster) = cluster.upgrade().filter(|cluster| has_audit_log(&**cluster)) {
+    while let Some(cluster) = cluster.upgrade().filter(|cluster| cluster.state().is_some()) {
         let deadline = Instant::now() + caps::FORWARD_TIMEOUT;
         if let Ok(Ok(_)) = timeout_at(deadline, commit_command(&*cluster, &command, true, deadline)).await {
             return;

@@ -109,7 +109,6 @@ async fn try_catch_up(cluster: &dyn Cluster) -> Option<()> {
         return cluster.confirm_leadership().await.then_some(());
     }
     let body = cluster.call(leader, Kind::Status, Bytes::from_static(&[1]), caps::CATCH_UP_TIMEOUT).await.ok()?;
-    // A leader of release 0.1.0 has no audit log.
     let target = v1::NodeStatus::decode(body).ok()?.security.unwrap_or_default().last_audit_entry;
     while cluster.state()?.audit_sequence() < target {
         sleep(caps::CATCH_UP_INTERVAL).await;

@@ -11,7 +11,7 @@ use super::status::gather;
 use super::{Admin, Cluster};
 use crate::auth::{Access, Action};
 use crate::caps;
-use crate::control::{ControlCommand, ControlState, Feature, revocations};
+use crate::control::{ControlCommand, ControlState, revocations};
 use crate::server::connections::Caller;
 use crate::services::timeout::handler_timeout;
 
@@ -23,7 +23,7 @@ impl<C: Cluster> certificates_server::Certificates for Admin<C> {
     ) -> Result<Response<v1::RevokedCertificate>, Status> {
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         self.confirmed_state(&request).await?;
-        let state = self.current_state_with(&request, Feature::REVOCATIONS).await?;
+        let state = self.current_state(&request).await?;
         let (cluster, access) = (&*self.cluster, Access::of(request.extensions()));
         let own_key = request.extensions().get::<Caller>().and_then(|caller| caller.key);
         let v1::CertificateRevokeRequest { fingerprint, name, expires_us, force } = request.into_inner();
@@ -55,7 +55,6 @@ impl<C: Cluster> certificates_server::Certificates for Admin<C> {
         request: Request<v1::RevokedCertificatesRequest>,
     ) -> Result<Response<v1::RevokedCertificates>, Status> {
         let (state, freshness) = self.read_state(&request).await?;
-        super::ensure_allowed(&state, Feature::REVOCATIONS)?;
         let mut certificates: Vec<_> = state.revocations.iter().cloned().collect();
         certificates.sort_by_key(|record| record.id);
         freshness.label(Ok(self.respond(v1::RevokedCertificates { certificates })))

@@ -29,6 +29,7 @@ use super::{Admin, catch_up, teams};
 use crate::auth::{Access, Scope, log_entry};
 use crate::caps;
 use crate::control::{ControlCommand, ControlState, PutPolicies};
+use crate::services::UPGRADING;
 use crate::transport::CallError;
 
 fn expected(version: u64) -> Option<PolicyVersion> {
@@ -52,7 +53,6 @@ pub(super) async fn apply(
     let mut done = loop {
         let put = teams::confine(requested.clone(), state.policy_defs(), scope)?;
         let time_left = || deadline.saturating_duration_since(Instant::now());
-        state.ensure_defs_allowed(put.defs()).map_err(|error| Status::failed_precondition(error.to_string()))?;
         admin.ensure_plans_in_use_stay(&put, time_left()).await?;
         if !discards_credits {
             admin.ensure_balances_stay(&put, time_left()).await?;
@@ -222,6 +222,8 @@ pub(crate) fn unfinished(text: String) -> Status {
 pub(crate) enum ForwardError {
     #[error("no leader is known to this node")]
     NoLeader,
+    #[error("{UPGRADING}")]
+    Upgrading,
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(transparent)]
@@ -235,6 +237,7 @@ impl ForwardError {
     fn is_outcome_unknown(&self) -> bool {
         match self {
             Self::NoLeader
+            | Self::Upgrading
             | Self::Call(CallError::Unreachable { .. } | CallError::WrongPeer { .. } | CallError::Remote { .. }) => {
                 false
             }
@@ -245,6 +248,9 @@ impl ForwardError {
 
 /// Proposes a command once: locally if this node leads the control group, and otherwise by forwarding it to the leader.
 pub(crate) async fn propose(cluster: &dyn Cluster, command: &ControlCommand) -> Result<Reply, ForwardError> {
+    if !command.precedes_service() && cluster.state().is_some_and(|state| !state.is_served()) {
+        return Err(ForwardError::Upgrading);
+    }
     // An older leader could not decode the command, so it could not name the remedy.
     if let Some(Err(disabled)) = cluster.state().map(|state| command.ensure_allowed(state.cluster_version)) {
         let message = disabled.to_string();

@@ -7,11 +7,11 @@ use quorate_proto::v1::policy_commit_request::Change;
 use quorate_proto::v1::{self, policy_history_server};
 use tonic::{Request, Response, Status};
 
-use super::{Admin, Cluster, ensure_allowed};
+use super::{Admin, Cluster};
 use crate::auth::{Access, Scope};
 use crate::caps;
 use crate::control::parts::record_to_wire;
-use crate::control::{ControlState, Feature};
+use crate::control::{ControlState};
 
 #[tonic::async_trait]
 impl<C: Cluster> policy_history_server::PolicyHistory for Admin<C> {
@@ -19,7 +19,6 @@ impl<C: Cluster> policy_history_server::PolicyHistory for Admin<C> {
         &self,
         request: Request<v1::PolicyCommitRequest>,
     ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
-        ensure_allowed(&*self.state(&request)?, Feature::REVISIONS)?;
         let (metadata, extensions, v1::PolicyCommitRequest { change, message }) = request.into_parts();
         if message.len() > caps::POLICY_MESSAGE_BYTES {
             let (length, max) = (message.len(), caps::POLICY_MESSAGE_BYTES);
@@ -110,7 +109,6 @@ fn set_at(state: &ControlState, version: PolicyVersion) -> Result<v1::PolicySet,
     let mut rewind = state.revisions.rewind(state.policy_defs());
     while rewind.version() > version {
         if rewind.undo().is_none() {
-            ensure_allowed(state, Feature::REVISIONS)?;
             return Err(Status::not_found(format!(
                 "version {} of the policies is not kept; the oldest one in the history is {}",
                 version.0,

@@ -28,7 +28,6 @@ pub(super) mod tests;
 mod turn;
 mod upgrade;
 
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use quorate_core::{GroupId, NodeId};
@@ -58,7 +57,7 @@ use super::keys::Keys;
 use super::timeout::handler_timeout;
 use crate::auth::{Access, Action};
 use crate::caps;
-use crate::control::{ControlState, Feature};
+use crate::control::ControlState;
 use crate::random::Random;
 use crate::server::memory_budget::remote_address;
 use crate::server::per_address::PerAddressBudget;
@@ -70,9 +69,8 @@ pub struct Admin<C> {
     status_queries: StatusQueries,
     /// The slots for backups in progress, limited per client address.
     backup_slots: PerAddressBudget,
-    /// Reads the keys of plans, and balances. Without it, no plan and no `credits` can be removed. It is wrapped so that
-    /// the service stays `UnwindSafe`, as released. Reading changes nothing.
-    keys: Option<AssertUnwindSafe<Keys<C>>>,
+    /// Reads the keys of plans, and balances. Without it, no plan and no `credits` can be removed.
+    keys: Option<Keys<C>>,
 }
 
 /// Adds the `Security`, `Certificates`, `Shards`, `Backups` and `PolicyHistory` services to `routes`.
@@ -89,11 +87,6 @@ pub(crate) fn add_services<C: Cluster>(
         .add_service(PolicyHistoryServer::new(admin()).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES))
 }
 
-/// Fails if the cluster version does not allow `feature`.
-fn ensure_allowed(state: &ControlState, feature: Feature) -> Result<(), Status> {
-    feature.ensure_allowed(state.cluster_version).map_err(|error| Status::failed_precondition(error.to_string()))
-}
-
 impl<C: Cluster> Admin<C> {
     /// Creates the service for the node behind `cluster`.
     pub fn new(cluster: Arc<C>) -> Admin<C> {
@@ -107,7 +100,7 @@ impl<C: Cluster> Admin<C> {
 
     /// Lets the service ask the shards through `keys`.
     pub(crate) fn with_keys(self, keys: Keys<C>) -> Admin<C> {
-        Admin { keys: Some(AssertUnwindSafe(keys)), ..self }
+        Admin { keys: Some(keys), ..self }
     }
 
     /// Returns the control state. Fails if this node has none yet, or if the request is meant for a different cluster.
@@ -140,16 +133,6 @@ impl<C: Cluster> Admin<C> {
         let limit = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT) / 2;
         catch_up::before_change(&*self.cluster, &Access::of(request.extensions()), limit).await?;
         self.state(request)
-    }
-
-    /// Like [`current_state`](Self::current_state), and also fails if the cluster version does not allow `feature`.
-    async fn current_state_with<Q: Sync>(
-        &self,
-        request: &Request<Q>,
-        feature: Feature,
-    ) -> Result<Arc<ControlState>, Status> {
-        let state = self.current_state(request).await?;
-        ensure_allowed(&state, feature).map(|()| state)
     }
 
     /// Returns `refusal`, unless it says that a node or replica does not exist, and this node's state may be out of date.

@@ -21,7 +21,7 @@ pub(super) fn change_to_wire(version: PolicyVersion, changes: &[Change]) -> v1::
         };
         v1::PolicyChange { name: change.name.clone(), kind: kind.into() }
     };
-    let before = |change: &Change| change.previous().as_ref().map(def_to_wire);
+    let before = |change: &Change| change.before.as_ref().map(def_to_wire);
     v1::PolicyApplyResponse {
         version: version.0,
         changes: changes.iter().map(change).collect(),

@@ -9,11 +9,11 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::audit::{commit_audited, wait_for_all_nodes};
-use super::{Admin, Cluster, ensure_allowed};
+use super::{Admin, Cluster};
 use crate::auth::secret::Secret;
 use crate::auth::{Access, Action};
 use crate::caps;
-use crate::control::{ControlCommand, Feature, Token};
+use crate::control::{ControlCommand, Token};
 use crate::random::Random;
 use crate::services::timeout::handler_timeout;
 
@@ -32,7 +32,7 @@ impl<C: Cluster> security_server::Security for Security<C> {
     ) -> Result<Response<v1::TokenCreateResponse>, Status> {
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         self.admin.confirmed_state(&request).await?;
-        let state = self.admin.current_state_with(&request, Feature::TOKENS).await?;
+        let state = self.admin.current_state(&request).await?;
         let (cluster, access) = (&*self.admin.cluster, Access::of(request.extensions()));
         let v1::TokenCreateRequest { name, role, policies, may_give_back, may_reset, ttl_us, rotate } =
             request.into_inner();
@@ -60,7 +60,6 @@ impl<C: Cluster> security_server::Security for Security<C> {
         let secret = Secret::generate(&*self.random);
         let token = Token { info: info.clone(), hash: secret.hash() };
         token.validate().map_err(|refusal| Status::invalid_argument(refusal.to_string()))?;
-        ensure_allowed(&state, token.feature())?;
         let entry = access.entry(Action::TokenCreate, info.name.clone(), describe(&info), now);
         let command = ControlCommand::CreateToken { token, rotate };
         let Reply::Token(id) = commit_audited(cluster, command, &entry, true, deadline).await? else {
@@ -75,7 +74,6 @@ impl<C: Cluster> security_server::Security for Security<C> {
         request: Request<v1::TokenListRequest>,
     ) -> Result<Response<v1::TokenListResponse>, Status> {
         let (state, freshness) = self.admin.read_state(&request).await?;
-        super::ensure_allowed(&state, Feature::TOKENS)?;
         let tokens = state.tokens.iter().map(|token| token.info.clone()).collect();
         freshness.label(Ok(self.admin.respond(v1::TokenListResponse { tokens, now_us: self.admin.cluster.now().0 })))
     }
@@ -86,7 +84,7 @@ impl<C: Cluster> security_server::Security for Security<C> {
     ) -> Result<Response<v1::TokenRevokeResponse>, Status> {
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         self.admin.confirmed_state(&request).await?;
-        let state = self.admin.current_state_with(&request, Feature::TOKENS).await?;
+        let state = self.admin.current_state(&request).await?;
         let (cluster, access) = (&*self.admin.cluster, Access::of(request.extensions()));
         let request = request.into_inner();
         if request.name.len() > caps::TOKEN_NAME_BYTES {
@@ -110,7 +108,6 @@ impl<C: Cluster> security_server::Security for Security<C> {
         request: Request<v1::AuditListRequest>,
     ) -> Result<Response<v1::AuditListResponse>, Status> {
         let (state, freshness) = self.admin.read_state(&request).await?;
-        super::ensure_allowed(&state, Feature::AUDIT)?;
         let v1::AuditListRequest { limit, max_age_us, action, principal } = request.into_inner();
         let oldest =
             if max_age_us == 0 { i64::MIN } else { self.admin.cluster.now().0.saturating_sub_unsigned(max_age_us) };

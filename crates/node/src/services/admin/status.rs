@@ -19,7 +19,6 @@ use crate::auth::Access;
 use crate::caps;
 use crate::control::placement::repair::is_down;
 use crate::control::{ControlState, MembershipState};
-use crate::fitness::{LINK_DOWN, broken_links_in};
 use crate::shares::PRESSURE_ADVICE;
 use crate::transport::CallError;
 
@@ -205,14 +204,10 @@ fn node_status(state: &ControlState, node: NodeId, answer: Result<v1::NodeStatus
     let info = state.nodes.get(&node);
     let (address, zone) = info.map(|info| (info.address.clone(), info.zone.clone())).unwrap_or_default();
     let standing = info.map_or(0, |info| info.standing.to_wire().0);
-    let mut status = match answer {
+    let status = match answer {
         Ok(status) => v1::NodeStatus { reachable: true, ..status },
         Err((problem, code)) => v1::NodeStatus { problem, problem_code: code.to_owned(), ..v1::NodeStatus::default() },
     };
-    if status.version.starts_with("0.5.") {
-        let warnings = status.warning_details.iter().filter(|warning| warning.code == LINK_DOWN);
-        status.broken_links.extend(warnings.flat_map(|warning| broken_links_in(&warning.summary)));
-    }
     v1::NodeStatus { id: node.0, address, zone, standing, ..status }
 }
 

@@ -49,7 +49,6 @@ impl<C: Cluster> versions_server::Versions for Admin<C> {
             let detail = format!("from version {previous_version} to {version}");
             let pending = self.pending_entry(&request, Action::ClusterUpgrade, state.name.clone(), detail);
             let raised = commit_idempotent(&*self.cluster, &ControlCommand::RaiseVersion(version), deadline).await;
-            // The entry comes last, because this node has no audit log until it has applied version 3.
             let applied =
                 if raised.is_ok() { wait_until_applied(&*self.cluster, version, deadline).await } else { Ok(()) };
             pending.finish(self.cluster.clone(), raised, Code::Unknown).await.and(applied)?;

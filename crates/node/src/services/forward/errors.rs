@@ -11,7 +11,7 @@ pub(crate) fn has_reason(status: &Status, reason: &str) -> bool {
 }
 
 /// Returns whether a shard has refused a command because its record would already have expired. The text identifies this
-/// refusal: the nodes of earlier releases send no reason for it, and would report a new reason as an unknown error.
+/// refusal: nodes of release 0.7.0 send no reason for it, and would report a new reason as an unknown error.
 pub(crate) fn is_record_expired(status: &Status) -> bool {
     status.code() == Code::InvalidArgument && status.message().ends_with(reasons::KEY_EXPIRED)
 }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::{CommandResult, Fingerprint, Micros, PolicyId, ShardCommand, ShardId, ShardVersion};
+use quorate_core::{CommandResult, Fingerprint, Micros, PolicyId, ShardCommand, ShardId};
 use quorate_proto::convert::keys::ShardView;
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
@@ -15,7 +15,7 @@ use super::Forwarder;
 use crate::caps;
 use crate::control::ControlState;
 use crate::sequencer::ShardReader;
-use crate::services::ingress::{ShardHandle, error, upgrading};
+use crate::services::ingress::{ShardHandle, error};
 use crate::services::node_command::{Commands, ensure_owned};
 
 /// The result of a forwarded request, or of a step of it.
@@ -54,11 +54,6 @@ impl<'a> ShardLeader<'a> {
 
     pub(crate) fn reader(&self) -> &ShardReader {
         self.handle.sequencer.reader()
-    }
-
-    /// Fails temporarily while the shard is below `version`, which the cluster has reached.
-    pub(crate) fn require_version(&self, version: ShardVersion) -> Served<()> {
-        if self.reader().version() < version { Err(upgrading(self.shard())) } else { Ok(()) }
     }
 
     /// Returns the ID of a policy that the sender has found.

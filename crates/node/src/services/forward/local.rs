@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_core::{Answer, CommandResult, Micros, Resize, ShardId, ShardVersion, reasons};
+use quorate_core::{Answer, CommandResult, Micros, Resize, ShardId, reasons};
 use quorate_proto::convert::pack_answers;
 use quorate_proto::v1::keys_call::Call;
 use quorate_proto::v1::{self, ErrorCode};
@@ -92,10 +92,9 @@ impl ShardLeader<'_> {
 
     /// Executes a command of the `Limits` service.
     async fn run_command(&self, mut command: v1::NodeCommand) -> Served {
-        self.require_version(ShardVersion::ESCROW)?;
         self.convert_end(&mut command)?;
         let home = self.request.ring_hash;
-        let record = node_command::Record::of(&command, home, self.shard(), self.reader().version())?;
+        let record = node_command::Record::of(&command, home)?;
         let (to, replies) = mpsc::unbounded_channel();
         match &command.command {
             Some(v1::node_command::Command::Frame(frame)) => {

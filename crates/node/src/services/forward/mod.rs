@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use futures::FutureExt as _;
 use prost::Message;
 use quorate_client::{DeniedKeys, task};
-use quorate_core::{PolicyDef, ShardId, ShardVersion, Stamp};
+use quorate_core::{PolicyDef, ShardId, Stamp};
 use quorate_proto::convert::keys;
 use quorate_proto::{trailers, v1};
 use tokio::time::Instant;
@@ -43,12 +43,12 @@ pub(super) use self::route::Repeat;
 pub(super) use self::send::{Denials, Executed, Outgoing, RecordState, RetrySafety, UNCONFIRMED};
 use super::admin::catch_up::Freshness;
 use super::admin::{Cluster, audit, catch_up};
-use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
+use super::errors::{JOINING, NO_CLUSTER, UPGRADING, check_cluster_id};
 use super::ingress::Ingress;
 use super::timeout::handler_timeout;
 use crate::auth::Access;
 use crate::caps;
-use crate::control::{ControlCommand, ControlState, Feature, ShardInfo};
+use crate::control::{ControlCommand, ControlState, ShardInfo};
 use crate::server::memory_budget;
 use crate::server::per_address::Allotment;
 
@@ -107,6 +107,9 @@ impl Forwarder {
             (None, Some(_)) => return Err(Status::unavailable(JOINING)),
         };
         check_cluster_id(&state.name, state.cluster(), metadata)?;
+        if !state.is_served() {
+            return Err(Status::unavailable(UPGRADING));
+        }
         let deadline = Instant::now() + handler_timeout(metadata, caps::ADMIN_TIMEOUT);
         let mut allotment = memory_budget::allotment(extensions);
         if !allotment.as_mut().is_none_or(|allotment| allotment.resize(caps::CALL_BYTES + bytes)) {
@@ -131,7 +134,6 @@ impl Forwarder {
         let (metadata, extensions, message) = request.into_parts();
         let mut call = self.admit(&metadata, &extensions, message.encoded_len())?;
         let cluster = call.state.cluster();
-        let has_request_ids = call.has_request_ids();
         if call.access.is_authenticated() && self.cluster.is_starting() {
             call.catch_up().boxed().await?;
         }
@@ -145,9 +147,7 @@ impl Forwarder {
         if let Ok(cluster) = cluster.to_string().parse() {
             response.metadata_mut().insert(quorate_proto::CLUSTER, cluster);
         }
-        if has_request_ids {
             response.metadata_mut().insert(trailers::REQUEST_IDS, MetadataValue::from_static("true"));
-        }
         let freshness = if is_stale.load(Ordering::Relaxed) { Freshness::Stale } else { Freshness::Current };
         freshness.label(Ok(response))
     }
@@ -155,7 +155,7 @@ impl Forwarder {
 
 impl ServiceCall {
     /// Returns what `validate` makes of the control state. Before it fails, it waits briefly for a newer state: the
-    /// caller may just have applied a policy or upgraded the cluster through another node. If this node's state may be
+    /// caller may just have applied a policy through another node. If this node's state may be
     /// stale, the error is `UNAVAILABLE`, so that the caller asks another node.
     pub(super) async fn validated<T>(
         &mut self,
@@ -183,7 +183,7 @@ impl ServiceCall {
             }
             tokio::time::sleep(caps::ADMIN_RETRY_DELAY).await;
         }
-        // A node that replays the control log from before its own admission knows only an earlier version and policies.
+        // A node that replays the control log from before its own admission knows only earlier policies.
         if self.forwarder.cluster.me().is_some_and(|me| me > self.state.last_node) {
             return Err(Status::unavailable(JOINING));
         }
@@ -217,11 +217,6 @@ impl ServiceCall {
     /// Commits a control command that is safe to repeat, together with its audit `entry`.
     pub(super) async fn commit(&self, command: ControlCommand, entry: &v1::AuditEntry) -> Result<(), Status> {
         Box::pin(audit::commit_audited(&*self.forwarder.cluster, command, entry, true, self.deadline)).await.map(drop)
-    }
-
-    /// Returns whether the cluster has request IDs, and with them a quota for denials.
-    pub(super) fn has_request_ids(&self) -> bool {
-        Feature::REQUEST_IDS.ensure_allowed(self.state.cluster_version).is_ok()
     }
 
     pub(super) fn denied_keys(&self) -> &DeniedKeys {
@@ -272,21 +267,4 @@ fn no_owner() -> Status {
 /// Returns the policy with this name.
 pub(super) fn policy_named<'s>(state: &'s ControlState, name: &str) -> Result<&'s PolicyDef, Status> {
     keys::policy_named(state.policy_defs(), name)
-}
-
-/// Fails if the cluster's version is too low for `feature`, a plural noun.
-pub(super) fn require_upgrade(state: &ControlState, feature: &str) -> Result<(), Status> {
-    let (needed, actual) = (ShardVersion::ESCROW.get(), state.cluster_version);
-    if actual < needed {
-        return Err(Status::aborted(format!(
-            "{feature} need cluster version {needed}, but this cluster is at version {actual}; upgrade all nodes, then \
-             run `quorate cluster upgrade`"
-        )));
-    }
-    Ok(())
-}
-
-/// Like [`require_upgrade`], for a feature of a later version.
-pub(super) fn require_feature(state: &ControlState, feature: Feature) -> Result<(), Status> {
-    feature.ensure_allowed(state.cluster_version).map_err(|disabled| Status::aborted(disabled.to_string()))
 }

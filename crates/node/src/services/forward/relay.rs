@@ -66,7 +66,7 @@ impl Relay {
             match body.map(v1::KeysReply::decode) {
                 Err(CallError::Unreachable { .. } | CallError::WrongPeer { .. }) => Err(refusal),
                 Err(_) | Ok(Err(_)) => Err(unknown()),
-                // The leader has not looked at the frame, as one of an earlier release would not.
+                // The leader has not looked at the frame.
                 Ok(Ok(v1::KeysReply { error: Some(_), .. })) => Err(refusal),
                 Ok(Ok(mut reply)) => match reply.answers.first_mut().and_then(|answer| answer.error.take()) {
                     Some(error) => Err(error),

@@ -4,7 +4,7 @@
 //! shard corrects its own, and its leader forwards the *remainder*. The remainder's record is named by the receipt of the
 //! first part, which a resent frame gets again, so the remainder is corrected at most once.
 //!
-//! Released clients do not divide a check again after a refusal. So the refusal of a check with several keys waits until
+//! Clients do not divide a check again after a refusal. So the refusal of a check with several keys waits until
 //! clients have the new topology.
 
 use std::sync::{Arc, Weak};

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use prost::Message;
 use quorate_core::reasons::Reason;
-use quorate_core::{Answer, IdempotencyKey, Micros, RecordOptions, Retention, ShardCommand, ShardVersion};
+use quorate_core::{Answer, IdempotencyKey, Micros, RecordOptions, Retention, ShardCommand};
 use quorate_proto::convert::refusal_to_wire;
 use quorate_proto::trailers;
 use sha2::{Digest as _, Sha256};
@@ -77,17 +77,15 @@ impl ShardLeader<'_> {
         }
     }
 
-    /// Like [`change_once`](Self::change_once), for one command, which the shard's version must allow.
+    /// Like [`change_once`](Self::change_once), for one command.
     pub(crate) async fn submit_one(&self, command: ShardCommand) -> Served<Changed> {
-        self.require_version(command.min_version())?;
         let mut changes = self.change_once(vec![(0, command)]).await?;
         changes.pop().ok_or_else(|| self.forwarder.ingress.failure_to_wire(self.shard(), Failure::Unknown))
     }
 
     /// Executes those of `commands` that no other attempt has executed.
     pub(crate) async fn change_once(&self, mut commands: Commands) -> Served<Vec<Changed>> {
-        // The nodes of earlier releases send no ID.
-        let has_records = !self.request.change_id.is_empty() && self.reader().version() >= ShardVersion::SUBSCRIPTIONS;
+        let has_records = !self.request.change_id.is_empty();
         let mut is_stored = self.request.is_resend || commands.len() == 1;
         let mut changes = Vec::new();
         while let Some(&(last, _)) = commands.last() {

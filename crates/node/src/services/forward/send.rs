@@ -49,7 +49,6 @@ pub(crate) struct Outgoing {
     options: v1::RecordOptions,
     permits: Vec<v1::HashedCharge>,
     state_of: Option<v1::Receipt>,
-    is_bare: bool,
 }
 
 /// The state of a command's record, as its shard's leader has read it after the command.
@@ -95,14 +94,7 @@ impl Outgoing {
             options: Default::default(),
             permits: Vec::new(),
             state_of: None,
-            is_bare: false,
         }
-    }
-
-    /// Sends a frame as a client would, which works at every cluster version. It cannot have a record, and a refusal
-    /// has no reason.
-    pub(crate) fn bare(frame: Command, safety: RetrySafety) -> Outgoing {
-        Outgoing { is_bare: true, ..Outgoing::new(frame, safety) }
     }
 
     /// Binds the record's ID to its digest, and executes nothing.
@@ -114,11 +106,10 @@ impl Outgoing {
             options,
             permits,
             state_of: None,
-            is_bare: false,
         }
     }
 
-    /// Only finds out whether the record exists: if it does, the answer is replayed. Needs cluster version 4.
+    /// Only finds out whether the record exists: if it does, the answer is replayed.
     pub(crate) fn look_up(record: IdempotencyKey) -> Outgoing {
         Outgoing { options: v1::RecordOptions { transient: true, ..Default::default() }, ..Outgoing::claim(record) }
     }
@@ -207,15 +198,11 @@ impl ServiceCall {
 
     /// Executes a command on the shard that owns `hash`. An error is marked if the command may have been executed.
     pub(crate) async fn send(&self, hash: u64, outgoing: Outgoing) -> Result<Executed, Status> {
-        let Outgoing { mut command, safety, options, permits, state_of, is_bare } = outgoing;
+        let Outgoing { command, safety, options, permits, state_of } = outgoing;
         let layout = self.state.layout();
         let ends_by_cluster_clock = matches!(safety, RetrySafety::DeduplicatedByClock(_));
         let options =
             Some(v1::RecordOptions { owner: self.access.name().to_owned(), layout, ends_by_cluster_clock, ..options });
-        if let Some(Command::Frame(frame)) = &mut command {
-            // The leaders of earlier releases need this, and have no splits.
-            frame.shard = self.shard_in(layout, hash)?.0;
-        }
         let (record, repeat) = match safety {
             RetrySafety::Deduplicated(record) | RetrySafety::DeduplicatedByClock(record) => {
                 (Some(record_to_wire(record)), Repeat::Allowed)
@@ -223,10 +210,7 @@ impl ServiceCall {
             RetrySafety::Idempotent => (None, Repeat::Allowed),
             RetrySafety::AtMostOnce => (None, Repeat::Never),
         };
-        let call = match command {
-            Some(Command::Frame(frame)) if is_bare && record.is_none() => keys_call::Call::Frame(frame),
-            command => keys_call::Call::Command(v1::NodeCommand { record, command, options, permits, state_of }),
-        };
+        let call = keys_call::Call::Command(v1::NodeCommand { record, command, options, permits, state_of });
         let Routed { reply, mut had_lost_attempt } = self.ask_leader(hash, self.request(call), repeat).await;
         if quorate_core::planted!(KeyedTimeoutHidesCharge) && matches!(safety, RetrySafety::Deduplicated(_)) {
             had_lost_attempt = false;
@@ -295,7 +279,7 @@ impl ServiceCall {
     }
 
     /// Like [`correct`](Self::correct), for the rollback of `grant`. Returns the `index` of each charge that stays in a
-    /// recorded total. A shard below version 5 reports none.
+    /// recorded total.
     pub(crate) async fn roll_back(&self, mut grant: v1::Grant, safety: RetrySafety) -> Result<Vec<u32>, Status> {
         let mut kept = Vec::new();
         while let Some(hash) = grant.charges.first().map(|charge| charge.ring_hash) {

@@ -7,7 +7,7 @@ use quorate_core::{Micros, Stamp, TimeLag};
 use quorate_proto::v1::idempotency_record::Retention;
 use quorate_proto::v1::record_options::Class;
 use quorate_proto::v1::{self, ErrorCode, keys_call};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::errors::mismatch;
 use super::{Repeat, Served, ServiceCall, ShardLeader, UNCONFIRMED};
@@ -20,12 +20,7 @@ use crate::services::node_command::{range_from_wire, range_to_wire};
 impl ServiceCall {
     /// Returns the time of the shard that owns `hash`.
     pub(crate) async fn shard_time(&self, hash: u64) -> Result<Stamp, Status> {
-        match self.ask_time(hash, false).await {
-            Ok(reply) => Ok(Stamp(reply.time.ok_or_else(mismatch)?.stamp_us)),
-            // The leaders of releases up to 0.4.0 do not know the call.
-            Err(status) if status.code() == Code::InvalidArgument => Ok(self.now()),
-            Err(status) => Err(status),
-        }
+        Ok(Stamp(self.ask_time(hash, false).await?.time.ok_or_else(mismatch)?.stamp_us))
     }
 
     /// Makes every shard that is behind jump to the cluster clock.

@@ -1,16 +1,16 @@
-//! The `Keys` gRPC service: adjustments, resets, erasures, permits, overrides, hot keys and explanations.
+//! The `Keys` gRPC service: resets, erasures, overrides, hot keys and explanations.
 //!
 //! An operation has one file, with two parts. Its method of `ServiceCall` runs on the node that receives the call, and checks the
-//! permission, the request and the cluster version, and audits. Its method of `ShardLeader` builds the command and the reply.
+//! permission, and the request, and audits. Its method of `ShardLeader` builds the command and the reply.
 //! `forward` connects them. The rules that the fake cluster shares are in `quorate_proto::convert::keys`.
 //! The operations on plans, usage and credits are in `billing`.
 
 mod batch;
 mod billing;
 mod inspect;
-mod operations;
 mod overrides;
 mod paging;
+mod reset;
 mod unblock;
 
 use std::marker::PhantomData;
@@ -25,7 +25,6 @@ use quorate_proto::v1::{self, keys_server};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use self::operations::PermitChange;
 use super::admin::Cluster;
 use super::forward::{Forwarder, Repeat, ServiceCall, policy_named};
 use super::ingress::{Ingress, error};
@@ -91,10 +90,6 @@ fn invalid(problem: impl ToString) -> v1::Error {
 
 #[tonic::async_trait]
 impl<C: Cluster> keys_server::Keys for Keys<C> {
-    async fn adjust(&self, request: Request<v1::AdjustRequest>) -> Reply<v1::AdjustResponse> {
-        self.forwarder.handle(request, ServiceCall::adjust).await
-    }
-
     async fn reset(&self, request: Request<v1::ResetRequest>) -> Reply<v1::ResetResponse> {
         self.forwarder.handle(request, ServiceCall::reset).await
     }
@@ -105,14 +100,6 @@ impl<C: Cluster> keys_server::Keys for Keys<C> {
 
     async fn erase(&self, request: Request<v1::EraseRequest>) -> Reply<v1::EraseResponse> {
         self.forwarder.handle_change(request, ServiceCall::erase).await
-    }
-
-    async fn renew(&self, request: Request<v1::PermitsRequest>) -> Reply<v1::PermitsResponse> {
-        self.forwarder.handle(request, |call, request| call.change_permits(request, PermitChange::Renew)).await
-    }
-
-    async fn release(&self, request: Request<v1::PermitsRequest>) -> Reply<v1::PermitsResponse> {
-        self.forwarder.handle(request, |call, request| call.change_permits(request, PermitChange::Release)).await
     }
 
     async fn override_set(&self, request: Request<v1::OverrideSetRequest>) -> Reply<v1::OverrideSetResponse> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures::future::try_join_all;
-use quorate_core::{Answer, Micros, ShardVersion, Stamp};
+use quorate_core::{Answer, Micros, Stamp};
 use quorate_proto::convert::keys::{ShardView, check_override, check_overrides, complete_override, page_size};
 use quorate_proto::convert::{override_from_wire, refusal_to_wire};
 use quorate_proto::v1::{self, ErrorCode, keys_call};
@@ -13,9 +13,9 @@ use super::batch::{Audited, Batch, all_or_error};
 use super::invalid;
 use super::paging::Remaining;
 use crate::auth::{Action, Permission};
-use crate::control::{ControlState, Feature};
+use crate::control::{ControlState};
 use crate::services::forward::{Changed, Served, ServiceCall, ShardLeader};
-use crate::services::forward::{policy_named, require_feature, require_upgrade};
+use crate::services::forward::{policy_named};
 use crate::services::ingress::upgrading;
 use crate::services::node_command::range_to_wire;
 
@@ -80,7 +80,6 @@ impl ServiceCall {
     ) -> Result<v1::OverrideSetResponse, Status> {
         check_overrides(&request.overrides, |policy| self.access.permit(Permission::Override, policy))?;
         let validate_all = |state: &ControlState| {
-            require_upgrade(state, "overrides")?;
             request.overrides.iter().try_for_each(|wire| validate_one(state, wire))
         };
         self.validated(validate_all).await?;
@@ -107,9 +106,6 @@ impl ServiceCall {
     ) -> Result<v1::OverrideListResponse, Status> {
         self.optional_policy(&request.policy).await?;
         let mut remaining = Remaining::from_token(&request.page_token)?;
-        if require_upgrade(&self.state, "overrides").is_err() {
-            return Ok(v1::OverrideListResponse::default());
-        }
         let (page_size, scope) = (page_size(request.page_size), self.access.scope());
         let ask = |page_token| {
             self.request(keys_call::Call::List(v1::OverrideListRequest { page_size, page_token, ..request.clone() }))
@@ -128,11 +124,6 @@ impl ShardLeader<'_> {
     /// Sets the overrides of `request`, and removes those that have no numbers.
     pub(crate) async fn write_overrides(&self, request: v1::OverrideSetRequest) -> Served {
         let now = self.time()?.stamp;
-        self.require_version(ShardVersion::ESCROW)?;
-        let has_anchor = |wire: &v1::KeyOverride| wire.numbers.is_some_and(|numbers| numbers.anchor.is_some());
-        if self.reader().is_upgrading() && request.overrides.iter().any(has_anchor) {
-            return Err(upgrading(self.shard()));
-        }
         let (mut changes, mut commands) = (Vec::new(), Vec::new());
         for (place, wire) in (0..).zip(request.overrides) {
             let policy = self.policy(&wire.policy)?;
@@ -177,10 +168,6 @@ impl ShardLeader<'_> {
             Ok(v1::KeysReply { page, current_range: Some(range_to_wire(view.shard.arc())), ..Default::default() })
         })
     }
-}
-
-fn validate(state: &ControlState, wire: &v1::KeyOverride) -> Result<(), Status> {
-    check_override(state.policy_defs(), wire, || require_feature(state, Feature::ANCHORS))
 }
 
 /// Describes an override for the audit log. A removal has no description.

@@ -84,9 +84,8 @@ impl ServiceCall {
         let (mut items, size, half_time) = (Vec::new(), size as usize, self.time_left() / 2);
         while let Some((range, cursor)) = remaining.0.last().cloned() {
             let reply = self.ask_leader(range.start, ask(cursor), Repeat::Allowed).await.reply?;
-            // Leaders of earlier releases report no range, and have no splits.
             let read = reply.current_range.map(|read| HashRange { start: read.first, end_inclusive: read.last });
-            let read = read.or_else(|| Some(self.state.owner(range.start)?.arc)).ok_or_else(invalid)?;
+            let read = read.ok_or_else(invalid)?;
             let (part, next) = take(reply);
             if !items.is_empty() && items.len() + part.len() > size {
                 break;

@@ -7,15 +7,14 @@ use tonic::Status;
 
 use super::batch::Audited;
 use crate::auth::{Action, Permission};
-use crate::control::Feature;
-use crate::services::forward::{Served, ServiceCall, ShardLeader, policy_named, require_feature};
+use crate::services::forward::{Served, ServiceCall, ShardLeader, policy_named};
 
 impl ServiceCall {
     pub(super) async fn unblock(mut self, request: v1::NamedKey) -> Result<v1::UnblockResponse, Status> {
         let v1::NamedKey { policy, key } = &request;
         self.access.permit(Permission::Reset, policy)?;
         check_key(key)?;
-        self.validated(|state| require_feature(state, Feature::UNBLOCK).and(policy_named(state, policy).map(drop)))
+        self.validated(|state| policy_named(state, policy).map(drop))
             .await?;
         let call = keys_call::Call::Unblock(request.clone());
         let written = self.write_one(key, call, |reply| reply.unblocked).await?;

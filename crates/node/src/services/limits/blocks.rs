@@ -7,7 +7,6 @@ use tonic::Status;
 
 use super::sharded::{decided, normalize};
 use crate::auth::{Action, Permission, block_detail};
-use crate::control::Feature;
 use crate::services::forward::{Outgoing, RetrySafety, ServiceCall, policy_named};
 
 impl ServiceCall {
@@ -22,7 +21,6 @@ impl ServiceCall {
         let is_long = CommandKind::of_block(duration_us) == CommandKind::LongBlock;
         self.access.permit(if is_long { Permission::LongBlock } else { Permission::Block }, &name)?;
         normalize(vec![v1::CallerLimit::new(name.clone(), key.clone(), None, Default::default())])?;
-        self.require(Feature::FLOORS).await?;
         self.find_policies([name.as_str()].into_iter(), None).await?;
         if is_long {
             self.confirm_caller().await?;

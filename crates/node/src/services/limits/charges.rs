@@ -134,7 +134,7 @@ impl ServiceCall {
         let missing_policy = self.find_policies([name.as_str()].into_iter(), record).await?;
         loop {
             let Protection { to, safety, layout } = self.protect(record, self.hash_of(key)).await?;
-            match self.send_adjustment(&request, to, safety, Outgoing::new, missing_policy.as_ref()).await {
+            match self.send_adjustment(&request, to, safety, missing_policy.as_ref()).await {
                 Err(status) if has_reason(&status, DIVIDED) => self.await_layout(layout + 1).await?,
                 adjusted => return adjusted,
             }
@@ -143,12 +143,11 @@ impl ServiceCall {
 
     /// Executes and audits an adjustment that is authorized and valid, on the shard that owns the hash `to`. `wrap` is
     /// a constructor of [`Outgoing`].
-    pub(crate) async fn send_adjustment(
+    async fn send_adjustment(
         &self,
         request: &v1::LimitsAdjustRequest,
         to: u64,
         safety: RetrySafety,
-        wrap: fn(Command, RetrySafety) -> Outgoing,
         missing_policy: Option<&Status>,
     ) -> Answered<v1::LimitsAdjustResponse> {
         let v1::LimitsAdjustRequest { policy: name, key, units, .. } = request;
@@ -157,7 +156,7 @@ impl ServiceCall {
         }
         let policy = policy_named(&self.state, name).map_or(NO_POLICY, |policy| policy.id);
         let packer = limits::pack_adjustment(policy, request);
-        let result = self.send(to, wrap(self.frame(packer), safety)).await;
+        let result = self.send(to, Outgoing::new(self.frame(packer), safety)).await;
         let result = result.map_err(|status| name_missing_policy(status, missing_policy));
         if *units < 0 {
             let mut detail = give_back_detail(*units);

@@ -20,7 +20,7 @@ use tonic::Status;
 use super::amounts::{self, is_fixed};
 use super::handle::HandleError;
 use super::records::{CORRECTION, REFUND, Scope, Step};
-use super::{Answered, handle, require_service};
+use super::{Answered, handle};
 use crate::auth::Permission;
 use crate::caps;
 use crate::control::ControlState;
@@ -147,7 +147,6 @@ impl ServiceCall {
     /// Opens a handle of one of `kinds`, and requires `permission` under its policies.
     async fn open(&mut self, text: &str, kinds: &[Kind], permission: Permission) -> Result<v1::HandleContents, Status> {
         self.access.require(permission)?;
-        self.validated(require_service).await?;
         let contents = handle::open(&self.state, self.access.name(), text, kinds)?;
         self.refuse_if_expired(&contents).await?;
         let charges = contents.grants.iter().flat_map(|grant| &grant.charges);

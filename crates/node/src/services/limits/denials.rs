@@ -22,13 +22,13 @@ use crate::services::forward::{Denials, Outgoing, ServiceCall};
 impl ServiceCall {
     /// Returns whether a provisional command may have failed with `status` only because of the quota.
     pub(super) fn may_be_over_quota(&self, status: &Status) -> bool {
-        self.has_request_ids() && has_reason(status, trailers::IDEMPOTENCY_FULL) && !may_have_charged(status)
+        has_reason(status, trailers::IDEMPOTENCY_FULL) && !may_have_charged(status)
     }
 
     /// Claims `key` for `check`, unless denials have used their quota and the check would be one more.
     pub(super) async fn claim_for(&mut self, check: &ShardedCheck, key: CallId) -> Result<Scope, Status> {
         let has_verdict = check.parts.len() > 1;
-        match self.claim(key, has_verdict, Denials { provisional: self.has_request_ids(), skip: false }).await {
+        match self.claim(key, has_verdict, Denials { provisional: true, skip: false }).await {
             Err(status) if self.may_be_over_quota(&status) => {
                 let (_, peeked) = Box::pin(self.peek(check.clone())).await?;
                 if !peeked.iter().all(Outcome::is_allowed) {
@@ -42,7 +42,7 @@ impl ServiceCall {
 
     /// Moves `records` to the quota of denials, in the background. Each comes with the hash of its shard.
     pub(super) fn count_as_denied(&self, records: Vec<(u64, IdempotencyKey)>) {
-        if records.is_empty() || !self.has_request_ids() {
+        if records.is_empty() {
             return;
         }
         let mut call = self.clone();

@@ -32,7 +32,6 @@ use super::response::{is_replayed, merge};
 use super::sharded::{ChargeKind, ShardedCheck};
 use crate::auth::Permission;
 use crate::caps;
-use crate::control::Feature;
 use crate::random::Random;
 use crate::services::forward::errors::{charged, has_reason, refused};
 use crate::services::forward::{Outgoing, ServiceCall};
@@ -44,7 +43,6 @@ impl ServiceCall {
         random: Arc<dyn Random>,
     ) -> Result<v1::CorrectionResponse, Status> {
         self.access.require(Permission::Refund)?;
-        self.require(Feature::HOLDERS).await?;
         let (mut check, key) = match request.call {
             Some(Call::Check(v1::CheckWithId { request, call: Some(mut call) })) => {
                 self.prepare_check(&mut call, request).await?

@@ -37,13 +37,11 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Response, Status};
 
 pub(crate) use self::records::{correction_id, refund_digest};
-pub(crate) use self::sharded::describe;
 use super::admin::Cluster;
 use super::errors::check_cluster_id;
-use super::forward::{Forwarder, ServiceCall, errors, require_upgrade};
+use super::forward::{Forwarder, ServiceCall};
 use super::keys::Keys;
 use crate::auth::{Access, Permission};
-use crate::control::ControlState;
 use crate::random::Random;
 
 /// The `Limits` gRPC service.
@@ -80,16 +78,9 @@ impl<C: Cluster> Limits<C> {
     }
 }
 
-/// Fails if the cluster's version is too low for the service.
-fn require_service(state: &ControlState) -> Result<(), Status> {
-    require_upgrade(state, "calls with idempotency keys and handles")
-        .map_err(|status| errors::refused(trailers::UNSUPPORTED, status.message()))
-}
-
-/// Fails for the options that only `Requests` takes. A program must not come to rely on a call in which older nodes
-/// would ignore them.
-pub(super) fn refuse_later_options(limits: &[v1::CallerLimit]) -> Result<(), Status> {
-    if limits.iter().any(|limit| limit.options().needs_version_5()) {
+/// Fails for the options that only `Requests` takes.
+fn refuse_later_options(limits: &[v1::CallerLimit]) -> Result<(), Status> {
+    if limits.iter().any(|limit| limit.options().has_floor_or_fixed()) {
         let problem = "leave_units, leave_ppm and fixed are valid only in the service quorate.v1.Requests; call that";
         return Err(Status::invalid_argument(problem));
     }

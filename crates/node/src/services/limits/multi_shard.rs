@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use futures::future::{join, join_all, try_join_all};
 use quorate_client::task;
-use quorate_core::{IdempotencyKey, Micros, ShardVersion};
+use quorate_core::{IdempotencyKey, Micros};
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::{trailers, v1};
 use tokio::sync::oneshot;
@@ -201,7 +201,7 @@ impl Round {
         // No other call shares a private scope, so nothing needs its denials.
         let denials = Denials { skip: self.scope.home.is_none(), provisional: false };
         let first_steps = self.check.parts.iter().map(|part| async move {
-            let denials = Denials { provisional: self.call.has_request_ids(), ..denials };
+            let denials = Denials { provisional: true, ..denials };
             let outcome = if part.is_deferred() {
                 Box::pin(self.start_deferred(part, denials)).await
             } else {
@@ -248,7 +248,7 @@ impl Round {
 
     /// Returns whether an earlier attempt has stored the decision on `part` in this round.
     async fn was_executed(&self, part: &Part) -> Result<bool, Status> {
-        if !self.scope.is_repeat || self.call.state.cluster_version < ShardVersion::SHARES.get() {
+        if !self.scope.is_repeat {
             return Ok(false);
         }
         let record = self.scope.record(Step::Execute, self.number, part.shard);

@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_core::ShardVersion;
 use quorate_proto::convert::limits::to_us;
 use tokio::time::Instant;
 use tonic::Status;
@@ -25,8 +24,7 @@ impl ServiceCall {
         random: &dyn Random,
     ) -> Result<Decisions, Status> {
         let started = Instant::now();
-        let has_prechecks = self.state.cluster_version >= ShardVersion::ROLLBACKS.get();
-        if has_prechecks && self.denied_keys().contains_any(table_hashes(&check), started) {
+        if self.denied_keys().contains_any(table_hashes(&check), started) {
             if let Some(outcomes) = self.precheck(&check, started + self.time_left() / 2).await {
                 self.remember_denials(&check, &outcomes, started);
                 return Ok((check, outcomes));
@@ -37,7 +35,7 @@ impl ServiceCall {
         let scope = Scope::private(random, self.now(), check.layout);
         let (check, outcomes) = self.run_rounds(check, scope, 0).await?;
         // A call that had no time for its rollback would have none for a precheck.
-        if has_prechecks && Instant::now() < self.deadline {
+        if Instant::now() < self.deadline {
             self.remember_denials(&check, &outcomes, started);
         }
         Ok((check, outcomes))

@@ -13,23 +13,23 @@
 //! A split copies the records to both sides. A claim keeps the layout by which its call was divided, and a repeat
 //! divides the call by that layout too, so that its steps have the same records.
 //!
-//! From cluster version 4 on, a grant or a claim reserves the record of its correction or verdict, and the shard names
-//! that by the receipt. The IDs here then serve only for what was granted or claimed before the upgrade.
+//! A grant or a claim reserves the record of its correction or verdict, and the shard names that by the receipt. The IDs
+//! here serve for a stored grant or claim that has reserved none.
 
 use prost::Message;
-use quorate_core::{IdempotencyKey, Micros, Retention, ShardId, ShardVersion, Stamp};
+use quorate_core::{IdempotencyKey, Micros, Retention, ShardId, Stamp};
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::v1::record_options::Attempt;
-use quorate_proto::{IDEMPOTENCY_KEY_BYTES, trailers, v1};
+use quorate_proto::{IDEMPOTENCY_KEY_BYTES, v1};
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
 use crate::auth::secret::sign;
 use crate::caps;
-use crate::control::{ControlState, Feature};
+use crate::control::{ControlState};
 use crate::random::Random;
-use crate::services::forward::errors::{charged, refused};
-use crate::services::forward::{Denials, Executed, Outgoing, RecordState, RetrySafety, ServiceCall, require_feature};
+use crate::services::forward::errors::charged;
+use crate::services::forward::{Denials, Executed, Outgoing, RecordState, RetrySafety, ServiceCall};
 use crate::services::request_id::Requester;
 
 /// The purpose of the record that a refund and a settlement of one grant share.
@@ -44,7 +44,7 @@ pub(super) struct CallId {
     pub(super) home: u64,
     /// Whether a denial on one shard needs no record: the call is the first attempt of a request ID.
     pub(super) skips_denial: bool,
-    /// `None` if the call pins its charge, as all do below cluster version 7.
+    /// `None` if the call pins its charge.
     pub(super) attempt: Option<v1::Attempt>,
 }
 
@@ -172,22 +172,15 @@ impl ServiceCall {
         let requester = Requester { principal: self.access.name(), secret: self.state.table_secret() };
         let record = requester.record(&request, first_key, method, content);
         let record = record.map_err(|problem| Status::invalid_argument(problem.to_string()))?;
-        self.require(Feature::REQUEST_IDS).await?;
         let mut skips_denial = !request.retry;
         if quorate_core::planted!(RetryDenialNotStored) {
             skips_denial = true;
         }
-        let attempt = request.attempt.filter(|_| self.state.cluster_version >= Feature::HOLDERS.version());
+        let attempt = request.attempt;
         if quorate_core::planted!(RequestHomeFromId) {
             return Ok(Some(CallId { record, home: u128::from_be_bytes(record.id) as u64, skips_denial, attempt }));
         }
         Ok(Some(CallId { record, home: self.hash_of(first_key), skips_denial, attempt }))
-    }
-
-    /// Fails if the cluster's version is too low for `feature`.
-    pub(super) async fn require(&mut self, feature: Feature) -> Result<(), Status> {
-        let unsupported = |status: Status| refused(trailers::UNSUPPORTED, status.message());
-        self.validated(|state| require_feature(state, feature).map_err(unsupported)).await
     }
 
     /// Returns the record that lets `grant` be corrected once for each `purpose`, until `until`. A second correction
@@ -233,12 +226,8 @@ impl ServiceCall {
         })
     }
 
-    /// Returns whether `key` has been used for its request, without claiming it. Below cluster version 4 there is no
-    /// way to find out, and the answer is no.
+    /// Returns whether `key` has been used for its request, without claiming it.
     pub(super) async fn is_claimed(&self, key: CallId) -> Result<bool, Status> {
-        if self.state.cluster_version < ShardVersion::SHARES.get() {
-            return Ok(false);
-        }
         let found = self.send(key.home, Outgoing::look_up(key.record)).await;
         Ok(found.map_err(|status| charged(status, false))?.replayed)
     }

@@ -25,7 +25,6 @@ use super::response::is_replayed;
 use super::sharded::{ChargeKind, Decided, ShardedCheck};
 use crate::auth::Permission;
 use crate::caps;
-use crate::control::Feature;
 use crate::random::Random;
 use crate::services::forward::errors::{charged, may_have_charged, mismatch, refused};
 use crate::services::forward::{Executed, Outgoing, RetrySafety, ServiceCall};
@@ -50,7 +49,6 @@ impl ServiceCall {
         else {
             return Err(Status::invalid_argument("the refund needs a check that is no peek, and its request ID"));
         };
-        self.require(Feature::REFUNDS_BY_ID).await?;
         let id = v1::RequestId { retry: true, attempt: None, ..id };
         let (mut check, key) = self.prepare_check(&mut request, Some(id)).await?;
         check.reserve_refund(key);
@@ -91,7 +89,7 @@ impl ServiceCall {
         let state = self.grant_state(decided, &grant, grant.charges[0].ring_hash).await?;
         let until = match state.and_then(|state| state.until_us) {
             Some(until) => Stamp(until),
-            // Such a grant has reserved its follow-up for this long. Below version 6 that was all.
+            // Such a grant has reserved its follow-up for this long.
             None if has_handle || !decided.replayed => decided.receipt.stamp.saturating_add(caps::REFUND_HANDLE_TTL),
             None => decided.claim_until.ok_or_else(mismatch)?,
         };

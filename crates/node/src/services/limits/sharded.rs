@@ -2,7 +2,7 @@
 
 use quorate_client::{CheckSpec, Limit, limit};
 use quorate_core::{
-    AlgorithmDef, Answer, Decision, Fingerprint, LimitAnswer, Micros, Mode, PolicyDef, PolicyId, ShardId, ShardVersion,
+    AlgorithmDef, Answer, Decision, Fingerprint, LimitAnswer, Micros, Mode, PolicyDef, PolicyId, ShardId,
 };
 use quorate_proto::convert::limits::pack_check;
 use quorate_proto::convert::{mark_to_wire, receipt_to_wire};
@@ -11,9 +11,8 @@ use quorate_proto::v1::{self, keys_call};
 use tonic::{Code, Status};
 
 use super::records::CallId;
-use super::require_service;
 use crate::auth::Permission;
-use crate::control::{ControlState, Feature};
+use crate::control::{ControlState};
 use crate::services::forward::errors::{charged, mismatch};
 use crate::services::forward::{
     Denials, Executed, Outgoing, RecordState, Repeat, RetrySafety, ServiceCall, policy_named,
@@ -52,7 +51,7 @@ pub(super) enum Ask {
     /// A charge under the record of a request ID, by an attempt that holds the grant.
     Hold(Attempt),
     Peek,
-    /// A peek whose denial is the answer to the call. Needs cluster version 7.
+    /// A peek whose denial is the answer to the call.
     Precheck,
 }
 
@@ -144,7 +143,7 @@ impl Part {
 }
 
 /// Returns a limit of a request in the form that the client takes.
-pub(crate) fn describe(one: &v1::CallerLimit) -> Limit<'_> {
+fn describe(one: &v1::CallerLimit) -> Limit<'_> {
     limit(&one.policy, one.key.as_str()).cost(one.cost.unwrap_or(1)).with_options(one.options())
 }
 
@@ -177,16 +176,12 @@ impl ServiceCall {
         key: Option<CallId>,
     ) -> Result<ShardedCheck, Status> {
         limits.iter().try_for_each(|limit| self.access.permit(permission, &limit.policy))?;
-        if limits.iter().any(|limit| limit.options().needs_version_5()) {
-            self.require(Feature::FLOORS).await?;
-        }
         let missing_policy = self.find_policies(limits.iter().map(|limit| limit.policy.as_str()), key).await?;
         let limits = limits.iter().enumerate().map(|(order, limit)| {
             let mut limit = resolve(&self.state, order, limit);
             limit.takes_slot &=
                 missing_policy.is_none() && (limit.request.fixed || matches!(kind, ChargeKind::Check { .. }));
-            // An older cluster cannot look up whether an earlier attempt has charged a deferred part.
-            limit.may_block &= missing_policy.is_none() && self.state.cluster_version >= ShardVersion::SHARES.get();
+            limit.may_block &= missing_policy.is_none();
             limit
         });
         let layout = self.state.layout();
@@ -224,7 +219,6 @@ impl ServiceCall {
         key: Option<CallId>,
     ) -> Result<Option<Status>, Status> {
         let find = |state: &ControlState| {
-            require_service(state)?;
             names.clone().try_for_each(|name| policy_named(state, name).map(drop))
         };
         match (self.validated(find).await, key) {

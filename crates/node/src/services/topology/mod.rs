@@ -6,7 +6,6 @@
 //! reconnect to another node. A client that accepts differences gets only those. A client gets a placeholder for each
 //! policy that needs a capability which it lacks.
 
-#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
 
 mod pacer;
 mod policy_sets;
@@ -17,14 +16,12 @@ mod watcher;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream};
-use quorate_core::{PolicyId, PolicyOptions, PolicySet, PolicyVersion};
+use quorate_core::{PolicyDefs, PolicyVersion};
 use quorate_proto::capabilities::Capabilities;
 use quorate_proto::{NODE, v1};
 use tokio::sync::watch;
@@ -46,9 +43,7 @@ pub struct TopologySnapshot {
     /// The topology. Its `policies` field is unset.
     pub topology: v1::TopologyUpdate,
     /// The current policies.
-    pub policies: Arc<PolicySet>,
-    /// The options of the policies that have any.
-    pub options: Arc<BTreeMap<PolicyId, PolicyOptions>>,
+    pub policies: PolicyDefs,
 }
 
 impl TopologySnapshot {
@@ -58,16 +53,11 @@ impl TopologySnapshot {
         has_some.then_some(PolicyVersion(client.policy_version))
     }
 
-    pub(crate) fn is_concurrency_limit(&self, name: &str) -> bool {
-        let mut concurrent = self.options.iter().filter(|(_, options)| options.concurrency);
-        concurrent.any(|(id, _)| self.policies.get(*id).is_some_and(|policy| policy.name == name))
-    }
-
     /// Returns the next update for a client that has the policy version `known`. The update includes the policies only
     /// if they are newer, and `known` is then advanced.
     pub fn message(&self, known: &mut Option<PolicyVersion>) -> v1::TopologyUpdate {
-        let version = Some(self.policies.version);
-        let policies = (*known < version).then(|| policy_sets::to_wire(self));
+        let version = Some(self.policies.version());
+        let policies = (*known < version).then(|| quorate_proto::convert::defs_to_wire(&self.policies));
         *known = version.max(*known);
         v1::TopologyUpdate { policies, ..self.topology.clone() }
     }
@@ -88,7 +78,6 @@ pub struct Subscribers(Arc<Shared>);
 struct Shared {
     /// The number of streams with each set of policy patterns, including the empty one.
     by_patterns: Mutex<BTreeMap<Vec<String>, u64>>,
-    old_clients: AtomicU64,
     /// The last time that the control group's leader sent the cluster-wide total.
     total_received_at: watch::Sender<Option<Instant>>,
 }
@@ -108,21 +97,14 @@ impl Subscribers {
         (by_patterns.values().sum(), client_groups::sum(groups))
     }
 
-    /// Returns the number of those streams whose clients announce no capabilities, as release 0.1.0 does. The clients
-    /// with which nodes forward checks are left out.
-    pub fn old_clients(&self) -> u64 {
-        self.0.old_clients.load(Ordering::Relaxed)
-    }
-
     /// Records that the control group's leader has just sent the cluster-wide number of clients.
     pub fn note_total_received(&self) {
         self.0.total_received_at.send_replace(Some(Instant::now()));
     }
 
-    fn subscribe(&self, is_old_client: bool, scope: Scope) -> Subscription {
+    fn subscribe(&self, scope: Scope) -> Subscription {
         *locked(&self.0.by_patterns).entry(scope.patterns()).or_default() += 1;
-        self.0.old_clients.fetch_add(is_old_client.into(), Ordering::Relaxed);
-        Subscription { subscribers: self.clone(), is_old_client, scope }
+        Subscription { subscribers: self.clone(), scope }
     }
 
     /// Returns a future that resolves once a client that subscribes now is included in the cluster-wide total, and the
@@ -142,7 +124,6 @@ impl Subscribers {
 /// Counts as one subscriber until it is dropped.
 struct Subscription {
     subscribers: Subscribers,
-    is_old_client: bool,
     /// The policies that the client may use.
     scope: Scope,
 }
@@ -155,7 +136,6 @@ impl Drop for Subscription {
                 count.remove();
             }
         }
-        self.subscribers.0.old_clients.fetch_sub(self.is_old_client.into(), Ordering::Relaxed);
     }
 }
 
@@ -166,7 +146,7 @@ pub struct Topology {
     sets: Arc<PolicySets>,
     pacer: Pacer,
     /// Returns whether the node has the newest policies.
-    is_up_to_date: AssertUnwindSafe<Box<dyn Fn() -> bool + Send + Sync>>,
+    is_up_to_date: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl fmt::Debug for Topology {
@@ -179,18 +159,18 @@ impl Topology {
     /// Creates a service that streams the snapshots from `topology`, and counts its streams in `subscribers`.
     pub fn new(topology: TopologyReceiver, subscribers: Subscribers) -> Topology {
         let (sets, pacer) = Default::default();
-        Topology { topology, subscribers, sets, pacer, is_up_to_date: AssertUnwindSafe(Box::new(|| true)) }
+        Topology { topology, subscribers, sets, pacer, is_up_to_date: Box::new(|| true) }
     }
 
     pub(crate) fn with_freshness(self, is_up_to_date: impl Fn() -> bool + Send + Sync + 'static) -> Topology {
-        Topology { is_up_to_date: AssertUnwindSafe(Box::new(is_up_to_date)), ..self }
+        Topology { is_up_to_date: Box::new(is_up_to_date), ..self }
     }
 
     /// Waits briefly while this node is stale. A client takes the policies of the first node that answers, and would report
     /// a newer policy as missing.
     async fn yield_to_current_nodes(&self) {
         let until = Instant::now() + caps::STALE_TOPOLOGY_DELAY;
-        while !(self.is_up_to_date.0)() && Instant::now() < until {
+        while !(self.is_up_to_date)() && Instant::now() < until {
             sleep(caps::CATCH_UP_INTERVAL).await;
         }
     }
@@ -203,7 +183,6 @@ impl v1::topology_server::Topology for Topology {
     async fn watch(&self, request: Request<v1::WatchTopologyRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let (capabilities, access) = (Capabilities::of(request.metadata()), Access::of(request.extensions()));
         let is_node = request.metadata().contains_key(NODE);
-        let is_old_client = capabilities.is_empty() && !is_node;
         let (mut topology, client) = (self.topology.clone(), request.into_inner());
         let snapshot = topology.borrow().clone().ok_or_else(|| Status::failed_precondition(NO_CLUSTER))?;
         let known = snapshot.client_policy_version(&client);
@@ -223,7 +202,7 @@ impl v1::topology_server::Topology for Topology {
             capabilities,
             counted,
             readable: access.readable(),
-            subscription: self.subscribers.subscribe(is_old_client, access.scope()),
+            subscription: self.subscribers.subscribe(access.scope()),
         };
         Ok(Response::new(Box::pin(futures::stream::unfold(watcher, Watcher::next))))
     }
@@ -253,4 +232,3 @@ pub async fn publish_topology(
     }
 }
 
-pub use super::compat::for_topology::*;

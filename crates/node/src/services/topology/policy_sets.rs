@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use quorate_core::PolicyCatalog;
-use quorate_proto::convert::catalog_to_wire;
+use quorate_proto::convert::defs_to_wire;
 use quorate_proto::v1;
 
 use super::TopologySnapshot;
@@ -25,16 +24,12 @@ pub(super) struct Difference {
     pub(super) removed: Vec<v1::Policy>,
 }
 
-pub(super) fn to_wire(snapshot: &TopologySnapshot) -> v1::PolicySet {
-    catalog_to_wire(&PolicyCatalog::new(Arc::clone(&snapshot.policies), BTreeMap::clone(&snapshot.options)))
-}
-
 impl PolicySets {
     /// Returns the policies of `snapshot`.
     pub(super) fn of(&self, snapshot: &TopologySnapshot) -> Arc<v1::PolicySet> {
         let mut newest = locked(&self.newest);
-        newest.take_if(|set| set.version != snapshot.policies.version.0);
-        Arc::clone(newest.get_or_insert_with(|| Arc::new(to_wire(snapshot))))
+        newest.take_if(|set| set.version != snapshot.policies.version().0);
+        Arc::clone(newest.get_or_insert_with(|| Arc::new(defs_to_wire(&snapshot.policies))))
     }
 
     pub(super) fn difference(&self, old: &v1::PolicySet, new: &v1::PolicySet) -> Arc<Difference> {

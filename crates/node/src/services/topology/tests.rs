@@ -1,9 +1,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::StreamExt as _;
-use quorate_core::{Algorithm, Micros, OnUnavailable, Policy, PolicySpec, Portion};
-use quorate_proto::capabilities::{CURRENT, HEADER};
-use quorate_proto::convert::{policy_to_wire, spec_to_wire};
+use quorate_core::{AlgorithmDef, Micros, OnUnavailable, PolicyDef, PolicyId, Portion};
+use quorate_proto::convert::def_to_wire;
 use tokio::time::timeout;
 
 use super::*;
@@ -12,8 +11,8 @@ use super::*;
 fn snapshot_with(epoch: u64, live_clients: u64, version: u64) -> Option<Arc<TopologySnapshot>> {
     let cluster_id = vec![7; 16].into();
     let topology = v1::TopologyUpdate { epoch, cluster_id, live_clients, ..Default::default() };
-    let policies = Arc::new(PolicySet { version: PolicyVersion(version), policies: Vec::new() });
-    Some(Arc::new(TopologySnapshot { topology, policies, options: Arc::default() }))
+    let policies = PolicyDefs::new(PolicyVersion(version), []);
+    Some(Arc::new(TopologySnapshot { topology, policies }))
 }
 
 /// Opens a stream as a client that is counted by `cluster` and has `policy_version`. The cluster under test is 7.
@@ -36,7 +35,7 @@ async fn changes_in_quick_succession_are_merged() {
     let build = move || {
         let epoch = source.load(Ordering::Relaxed);
         let topology = v1::TopologyUpdate { epoch, ..Default::default() };
-        (epoch > 0).then(|| TopologySnapshot { topology, policies: Arc::default(), options: Arc::default() })
+        (epoch > 0).then(|| TopologySnapshot { topology, policies: Arc::default() })
     };
     let task = tokio::spawn(publish_topology(changes, build, sender));
     topology.wait_for(Option::is_some).await.unwrap();
@@ -126,41 +125,17 @@ async fn reconnecting_client_gets_only_newer_policies() {
 }
 
 #[tokio::test]
-async fn open_streams_that_announce_nothing_count_as_old_clients() {
-    let (_sender, topology) = watch::channel(snapshot_with(1, 3, 5));
-    let service = Topology::new(topology, Subscribers::default());
-    let open = async |key: &'static str, value: &str| {
-        let mut request = Request::new(v1::WatchTopologyRequest::default());
-        request.metadata_mut().insert(key, value.parse().unwrap());
-        v1::topology_server::Topology::watch(&service, request).await.unwrap()
-    };
-    let counts = || (service.subscribers.count(), service.subscribers.old_clients());
-    let (new, node) = (open(HEADER, CURRENT).await, open(NODE, "true").await);
-    assert_eq!(counts(), (2, 0));
-    let old = (open_stream(&service, 7, 0).await, open(HEADER, "").await);
-    assert_eq!(counts(), (4, 2));
-    drop((new, node));
-    assert_eq!(counts(), (2, 2));
-    drop(old);
-    assert_eq!(counts(), (0, 0));
-}
-
-#[tokio::test]
 async fn each_stream_gets_the_policies_that_its_client_can_read() {
-    let policy = Policy::new("api", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) });
-    let on_unavailable = OnUnavailable::Local { share_ppm: None };
-    let mut spec = PolicySpec::from(Policy { id: PolicyId(1), on_unavailable, ..policy });
-    spec.options.escrow = Some(Portion::Units(2));
-    let snapshot = TopologySnapshot {
-        topology: v1::TopologyUpdate::default(),
-        policies: Arc::new(PolicySet { version: PolicyVersion(1), policies: vec![spec.policy.clone()] }),
-        options: Arc::new([(spec.id, spec.options.clone())].into()),
-    };
+    let window = AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000_000) };
+    let mut policy = PolicyDef::new("api", window).with_id(PolicyId(1));
+    (policy.on_unavailable, policy.escrow) = (OnUnavailable::Local { share_ppm: None }, Some(Portion::Units(2)));
+    let policies = PolicyDefs::new(PolicyVersion(1), [policy.clone()]);
+    let snapshot = TopologySnapshot { topology: v1::TopologyUpdate::default(), policies };
     let (_sender, topology) = watch::channel(Some(Arc::new(snapshot)));
     for (capabilities, expected) in
-        [(Capabilities::current(), spec_to_wire(&spec)), (Capabilities::named([]), policy_to_wire(&spec))]
+        [(Capabilities::current(), def_to_wire(&policy)), (Capabilities::named([]), def_to_wire(&policy.basic()))]
     {
-        let (subscription, readable) = (Subscribers::default().subscribe(false, Scope::default()), Scope::default());
+        let (subscription, readable) = (Subscribers::default().subscribe(Scope::default()), Scope::default());
         let mut topology = topology.clone();
         topology.mark_changed();
         let watcher = Watcher {
@@ -204,13 +179,13 @@ async fn node_in_no_cluster_rejects_the_stream() {
 #[tokio::test]
 async fn client_that_accepts_differences_gets_only_the_changed_policies() {
     let snapshot = |version, limits: &[(u32, u64)]| {
-        let policy = |&(id, limit): &(u32, u64)| Policy {
-            id: PolicyId(id),
-            ..Policy::new(format!("p{id}"), Algorithm::FixedWindow { limit, window: Micros(1_000_000) })
+        let policy = |&(id, limit): &(u32, u64)| {
+            let window = AlgorithmDef::FixedWindow { limit, window: Micros(1_000_000) };
+            PolicyDef::new(format!("p{id}"), window).with_id(PolicyId(id))
         };
-        let set = PolicySet { version: PolicyVersion(version), policies: limits.iter().map(policy).collect() };
+        let policies = PolicyDefs::new(PolicyVersion(version), limits.iter().map(policy));
         let topology = v1::TopologyUpdate { cluster_id: vec![7; 16].into(), ..Default::default() };
-        Some(Arc::new(TopologySnapshot { topology, policies: Arc::new(set), options: Arc::default() }))
+        Some(Arc::new(TopologySnapshot { topology, policies }))
     };
     let ids = |set: v1::PolicySet| (set.version, Vec::from_iter(set.policies.iter().map(|policy| policy.id)));
     let (sender, topology) = watch::channel(snapshot(5, &[(1, 1), (2, 1), (3, 1)]));

@@ -55,13 +55,13 @@ impl Watcher {
 
     /// Returns the number of policies that the update for `snapshot` copies or matches against patterns.
     fn policies_to_handle(&self, snapshot: &TopologySnapshot) -> usize {
-        let needs_all = self.known < Some(snapshot.policies.version) && self.base.is_none();
-        if needs_all || self.subscription.scope.is_limited() { snapshot.policies.policies.len() } else { 0 }
+        let needs_all = self.known < Some(snapshot.policies.version()) && self.base.is_none();
+        if needs_all || self.subscription.scope.is_limited() { snapshot.policies.as_slice().len() } else { 0 }
     }
 
     fn update(&mut self, snapshot: &TopologySnapshot) -> v1::TopologyUpdate {
         let mut update = snapshot.topology.clone();
-        let version = Some(snapshot.policies.version);
+        let version = Some(snapshot.policies.version());
         if self.known < version {
             let set = self.sets.of(snapshot);
             update.policy_difference = self.base.as_deref().and_then(|base| self.difference(base, &set));
@@ -76,7 +76,7 @@ impl Watcher {
         if self.counted.is_some() {
             (update.live_clients, update.policy_clients) = (0, Vec::new());
         }
-        let names = snapshot.policies.policies.iter().map(|policy| (policy.id.0, &*policy.name));
+        let names = snapshot.policies.iter().map(|policy| (policy.id.0, &*policy.name));
         client_groups::restrict(&mut update, &self.subscription.scope, names);
         update
     }

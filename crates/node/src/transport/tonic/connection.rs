@@ -13,8 +13,6 @@ use crate::identity::Identity;
 use crate::tls::{Chain, NodeTls, key_of};
 use crate::transport::{CallError, Directory};
 
-/// The metadata key for the calling node's ID. Only older nodes read it.
-const FROM: &str = "quorate-from";
 /// The metadata key for the node ID that the caller expects the receiver to have.
 pub(super) const TO: &str = "quorate-to";
 
@@ -110,7 +108,6 @@ pub(super) fn client(channel: Channel) -> PeerClient<Channel> {
 pub(super) fn add_identity(metadata: &mut MetadataMap, me: Identity, to: NodeId) {
     let ascii = |value: String| AsciiMetadataValue::try_from(value).expect("digits are ASCII");
     metadata.insert(CLUSTER, ascii(me.cluster.to_string()));
-    metadata.insert(FROM, ascii(me.node.0.to_string()));
     metadata.insert(TO, ascii(to.0.to_string()));
 }
 

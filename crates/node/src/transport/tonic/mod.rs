@@ -177,7 +177,6 @@ impl Transport for TonicPeers {
     }
 }
 
-pub use super::compat::for_tonic::*;
 
 #[cfg(test)]
 mod tests {

@@ -106,17 +106,13 @@ pub fn check_overrides(
     })
 }
 
-/// Checks an override against its policy. `permit_anchor` fails if the cluster's version has no anchors.
+/// Checks an override against its policy.
 pub fn check_override(
     policies: &PolicyDefs,
     wire: &v1::KeyOverride,
-    permit_anchor: impl Fn() -> Result<(), Status>,
 ) -> Result<(), Status> {
     let policy = policy_named(policies, &wire.policy)?;
     let value = override_from_wire(wire).map_err(|problem| invalid_override(wire, problem))?;
-    if value.anchor.is_some() {
-        permit_anchor()?;
-    }
     if policy.excludes_override(&value) {
         return Err(invalid_override(wire, reasons::WINDOW_UNDER_CREDITS));
     }

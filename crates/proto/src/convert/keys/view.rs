@@ -35,13 +35,13 @@ impl ShardView<'_> {
         let mut policies = Vec::new();
         for policy in shard.policy_defs().iter().filter(|policy| !is_named || policy.name == request.policy) {
             let key = self.fingerprint(policy.id, &request.key);
-            let Some(status) = shard.key_status(now, policy.id, key) else { continue };
+            let Some(status) = shard.inspect().key_status(now, policy.id, key) else { continue };
             if is_named || is_notable(&status) || also.contains(&policy.id.0) {
                 policies.extend(key_report_to_wire(shard, now, key, &status));
             }
         }
         let lookup = Assign::remove(&self.ring, &self.table, &*request.key);
-        let scheduled = subscription_to_wire(&shard.subscription(now, &lookup)).scheduled;
+        let scheduled = subscription_to_wire(&shard.billing().subscription(now, &lookup)).scheduled;
         v1::ExplainResponse { policies, scheduled, shard: shard.id().0, stamp_us: now.0, unreachable: Vec::new() }
     }
 
@@ -57,14 +57,14 @@ impl ShardView<'_> {
             Some(_) => ShardCommand::SetOverride { policy, key, value: Arc::new(override_from_wire(&wire)?), top_up },
             None => ShardCommand::RemoveOverride { policy, key },
         };
-        let previous = self.shard.key_status(self.now, policy, key).and_then(|status| status.overridden);
+        let previous = self.shard.inspect().key_status(self.now, policy, key).and_then(|status| status.overridden);
         let previous = previous.map(|value| override_to_wire(&wire.policy, &value));
         Ok((command, v1::OverrideChange { current: wire.numbers.is_some().then_some(wire), previous, given_back: 0 }))
     }
 
     /// Lists the overrides in force, of one policy or of all.
     pub fn overrides(&self, policy: Option<PolicyId>, cursor: &[u8], max: usize) -> Page<v1::KeyOverride> {
-        let page = self.shard.overrides(self.now, policy, start(cursor), max);
+        let page = self.shard.inspect().overrides(self.now, policy, start(cursor), max);
         let policies = self.shard.policy_defs();
         let items = page.overrides.iter().filter_map(|(id, it)| Some(override_to_wire(&policies.get(*id)?.name, it)));
         to_page(items, page.next)
@@ -74,18 +74,18 @@ impl ShardView<'_> {
     pub fn members(&self, request: &v1::PlanMembersRequest, cursor: &[u8], max: usize) -> Page<v1::Subscription> {
         let plan = Some(&*request.plan).filter(|plan| !plan.is_empty());
         if request.with_scheduled {
-            let page = self.shard.subscriptions(plan, start(cursor), max);
+            let page = self.shard.billing().subscriptions(plan, start(cursor), max);
             return to_page(page.items.iter().map(subscription_to_wire), page.next);
         }
-        let page = self.shard.assignments(plan, start(cursor), max);
+        let page = self.shard.billing().assignments(plan, start(cursor), max);
         to_page(page.items.iter().map(|assignment| assignment_to_wire(assignment).into()), page.next)
     }
 
     /// Counts the assigned and the scheduled keys of each plan, for [`list_plans`](super::list_plans).
     pub fn plan_sizes(&self) -> Vec<v1::Plan> {
         let plan = |name: &str| v1::Plan { name: name.to_owned(), ..Default::default() };
-        let assigned = self.shard.plan_sizes().map(|(name, keys)| v1::Plan { keys, ..plan(name) });
-        let scheduled = self.shard.scheduled_plan_sizes();
+        let assigned = self.shard.billing().plan_sizes().map(|(name, keys)| v1::Plan { keys, ..plan(name) });
+        let scheduled = self.shard.billing().scheduled_plan_sizes();
         assigned.chain(scheduled.map(|(name, scheduled_keys)| v1::Plan { scheduled_keys, ..plan(name) })).collect()
     }
 
@@ -97,7 +97,7 @@ impl ShardView<'_> {
         cursor: &[u8],
         max: usize,
     ) -> Page<v1::WindowUsage> {
-        let page = self.shard.recorded_usage(self.now, policy.id, start(cursor), max);
+        let page = self.shard.billing().recorded_usage(self.now, policy.id, start(cursor), max);
         let key = |text: &[u8]| Fingerprint::new(&self.ring, &self.table, policy.id, text);
         let selected = page.items.iter().filter(|it| selects_usage(request, self.shard, self.now, policy, it, key));
         to_page(selected.map(|window| usage_to_wire(window, policy)), page.next)
@@ -105,7 +105,7 @@ impl ShardView<'_> {
 
     /// Returns a key's ended windows, and then its running one.
     pub fn key_usage(&self, policy: &PolicyDef, key: &str) -> Vec<v1::WindowUsage> {
-        let windows = self.shard.key_usage(self.now, policy.id, self.fingerprint(policy.id, key), key.as_bytes());
+        let windows = self.shard.billing().key_usage(self.now, policy.id, self.fingerprint(policy.id, key), key.as_bytes());
         windows.iter().flatten().map(|window| usage_to_wire(window, policy)).collect()
     }
 
@@ -117,15 +117,15 @@ impl ShardView<'_> {
         cursor: &[u8],
         max: usize,
     ) -> Page<v1::KeyCredits> {
-        let list = if request.with_lots { Shard::lots } else { Shard::balances };
-        let page = list(self.shard, self.now, policy, start(cursor), max);
+        let list = if request.with_lots { Billing::lots } else { Billing::balances };
+        let page = list(self.shard.billing(), self.now, policy, start(cursor), max);
         let selected = page.items.into_iter().filter(|key| request.below.is_none_or(|below| key.balance < below));
         to_page(selected.map(v1::KeyCredits::from), page.next)
     }
 
     /// Lists the books of all recorded keys.
     pub fn books(&self, policy: &PolicyDef, cursor: &[u8], max: usize) -> Page<v1::KeyBooks> {
-        let page = self.shard.books(self.now, policy.id, start(cursor), max);
+        let page = self.shard.billing().books(self.now, policy.id, start(cursor), max);
         to_page(page.items.into_iter().map(|books| books_to_wire(books, policy)), page.next)
     }
 }

@@ -98,7 +98,6 @@ fn limit_to_wire(request: &v1::CallerLimit, answer: &LimitAnswer, receipt: &Rece
         reason: answer.reason().map_or("", DenialReason::name).to_owned(),
         retry_after_us: answer.retry_after.map(to_us),
         delay_us: answer.delay.map(to_us),
-        permit: None,
         cost: request.cost(),
         receipt: Some(receipt_to_wire(receipt)),
     }

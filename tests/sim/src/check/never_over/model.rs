@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use quorate_core::{
+use quorate_core::{CheckKind, 
     Charge, Check, Cost, Erase, Fingerprint, Limit, LimitOptions, Mode, PolicyDef, PolicyDefs, PolicyId, Position,
     Receipt, ShardCommand, ShardVersion,
 };
@@ -100,7 +100,7 @@ impl Model {
             ShardCommand::Check(check) => {
                 return self.check(at, now, Request { check, options, ttl: None }, part);
             }
-            ShardCommand::Reserve { check, ttl } => {
+            ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(ttl), .. } => {
                 return self.check(at, now, Request { check, options, ttl: Some(*ttl) }, part);
             }
             ShardCommand::Refund { receipt, charges, .. } => {
@@ -129,7 +129,7 @@ impl Model {
     fn operate(&mut self, at: Position, operation: &ShardCommand, replay: &Replay) -> bool {
         let (now, coverage) = (self.now, self.coverage.clone());
         match operation {
-            ShardCommand::Lease { check, .. } => {
+            ShardCommand::GeneralCheck { check, kind: CheckKind::Lease(_), .. } => {
                 let is_overridden = |limit: &Limit| {
                     self.key(limit.policy, limit.key, now).is_some_and(|key| key.reference.overridden().is_some())
                 };
@@ -254,7 +254,7 @@ impl Model {
         receipt: &Receipt,
         key_space: &KeySpace,
     ) -> CheckResult {
-        let (ShardCommand::Check(check) | ShardCommand::Reserve { check, .. }) = command else { return Ok(()) };
+        let (ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. }) = command else { return Ok(()) };
         let requested = self.requested_limits(op, receipt, key_space);
         let logged = |at| LimitOptions { window: None, ..options.get(at).copied().unwrap_or_default() };
         if check.limits[..] == requested.0[..] && (0..check.limits.len()).map(logged).eq(requested.1.iter().copied()) {
@@ -355,7 +355,7 @@ impl Model {
     /// Checks that `period` opens no policy whose unused keys have forfeited too much.
     pub(super) fn check_opening(&self, now: Time, period: &Period) -> CheckResult {
         let policies = self.set.iter().filter(|policy| policy.mode != Mode::Disabled);
-        for policy in policies.filter(|_| period.version >= ShardVersion::SHARES) {
+        for policy in policies.filter(|_| period.version.rules().shares) {
             let Some((escrow, unused)) = period.escrow(&self.set, policy.id).zip(self.unused(policy.id, now)) else {
                 continue;
             };
@@ -409,7 +409,7 @@ impl Model {
         }
         let is_used_quota = matches!(key.reference.rule(), Rule::Calendar { .. }) && !key.reference.is_new();
         key.update(|key| key.pass(now));
-        if is_metered && self.set.records_usage() && self.version >= Some(ShardVersion::SUBSCRIPTIONS) {
+        if is_metered && self.set.records_usage() && self.version >= Some(ShardVersion::V5) {
             key.total.get_or_insert_with(|| Total::of(&mut key.reference));
         }
         if let Some(policy) = self.set.get(policy).filter(|policy| policy.credits) {

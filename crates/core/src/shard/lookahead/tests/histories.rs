@@ -1,5 +1,6 @@
 //! Random histories: early answers equal applied answers, and a forfeit covers every lost grant.
 
+use crate::CheckKind;
 use std::collections::BTreeMap;
 
 use super::leader::{Leader, check, group, limit, policies};
@@ -39,7 +40,7 @@ fn random(draws: &mut (u64, u64), below: u64) -> u64 {
 
 /// Returns the charges of a check's answer.
 fn charges(command: &ShardCommand, answer: &Answer) -> Vec<Charge> {
-    let (ShardCommand::Check(check) | ShardCommand::Reserve { check, .. }, Answer::Decision(decision)) =
+    let (ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. }, Answer::Decision(decision)) =
         (command, answer)
     else {
         return Vec::new();
@@ -112,7 +113,7 @@ impl History {
     fn any_command(&mut self) -> ShardCommand {
         match self.below(60) {
             0..=2 => self.give_back(),
-            3 => ShardCommand::Reserve { check: self.check(ESCROWED), ttl: TTL },
+            3 => ShardCommand::reserve(self.check(ESCROWED), TTL),
             // Policy 9 does not exist.
             _ => ShardCommand::Check(self.check(9)),
         }
@@ -133,7 +134,7 @@ impl History {
         if let Answer::SessionOpened(session) = answer {
             self.sessions.push((*session, 0));
         } else if !charges.is_empty() {
-            self.grants.push(Grant { receipt, charges, is_reserved: matches!(command, ShardCommand::Reserve { .. }) });
+            self.grants.push(Grant { receipt, charges, is_reserved: matches!(command, ShardCommand::GeneralCheck { kind: CheckKind::Reserve(_), .. }) });
         }
     }
 

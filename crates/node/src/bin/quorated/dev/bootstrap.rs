@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_client::admin::{Admin, NewCluster};
 use quorate_client::{Error, ErrorKind};
 use quorate_core::policy::file as policy_file;
-use quorate_core::{AlgorithmDef, PolicyDef, PolicyVersion, ShardVersion};
+use quorate_core::{PolicyDef, PolicyVersion};
 use quorate_tls::Tls;
 use tokio::time::Instant;
 
@@ -90,9 +90,7 @@ async fn policies(admin: &Admin, is_resumed: bool) -> Result<Vec<String>, DevErr
     let mut policies = set.as_slice().to_vec();
     // An existing cluster already has its policies, even if the responding node has just joined and reports none.
     if !is_resumed && set.version() == PolicyVersion::default() {
-        let status = with_retries(async || admin.status().await).await;
-        let status = status.map_err(|source| DevError::Admin { action: "read the cluster's status", source })?;
-        policies = starter_policies(status.cluster_version);
+        policies = starter_policies();
         let applied = with_retries(async || admin.policies().apply(&policies).await).await;
         applied.map_err(|source| DevError::Admin { action: "apply the starter policies", source })?;
     }
@@ -101,23 +99,9 @@ async fn policies(admin: &Admin, is_resumed: bool) -> Result<Vec<String>, DevErr
     Ok(names)
 }
 
-/// Returns the starter policies. A cluster whose first start was interrupted under an older release gets no options.
-fn starter_policies(cluster_version: u32) -> Vec<PolicyDef> {
-    let parse =
-        |text| policy_file::parse_file(text, "starter").expect("a unit test checks that the policies parse").defs;
-    let mut policies = parse(STARTER);
-    if ShardVersion::for_cluster(cluster_version) >= ShardVersion::SHARES {
-        policies.extend(parse(ADAPTERS));
-        policies.extend(parse(ALIGNED_ADAPTERS));
-    }
-    if ShardVersion::for_cluster(cluster_version) < ShardVersion::FLOORS {
-        policies
-            .retain(|policy| !(policy.caller_window && matches!(policy.algorithm, AlgorithmDef::SlidingLog { .. })));
-    }
-    if ShardVersion::for_cluster(cluster_version) < ShardVersion::ESCROW {
-        policies.iter_mut().for_each(|policy| policy.escrow = None);
-    }
-    policies
+fn starter_policies() -> Vec<PolicyDef> {
+    let parse = |text| policy_file::parse_file(text, "starter").expect("a unit test checks that the policies parse");
+    [STARTER, ADAPTERS, ALIGNED_ADAPTERS].into_iter().flat_map(|text| parse(text).defs).collect()
 }
 
 /// Retries `call` on transient errors: the node may not be listening yet, or may be killed during the call.
@@ -152,28 +136,11 @@ mod tests {
 
     #[test]
     fn starter_policies_cover_every_algorithm() {
-        let policies = starter_policies(3);
+        let policies = starter_policies();
         let mut algorithms: Vec<&str> = policies.iter().map(|policy| policy.algorithm.name()).collect();
         algorithms.sort_unstable();
+        algorithms.dedup();
         assert_eq!(algorithms, ["fixed_window", "leaky_bucket", "sliding_counter", "sliding_log", "token_bucket"]);
     }
 
-    #[test]
-    fn adapters_get_the_policies_that_the_cluster_version_allows() {
-        let count = |version| starter_policies(version).iter().filter(|policy| policy.caller_window).count();
-        assert_eq!([count(3), count(4), count(5)], [0, 1, 2]);
-        let is_aligned = |policy: &PolicyDef| policy.caller_limit && !policy.caller_window;
-        let aligned = |version| starter_policies(version).into_iter().filter(is_aligned).count();
-        assert_eq!([aligned(3), aligned(4), aligned(5)], [0, 8, 8]);
-    }
-
-    #[test]
-    fn per_user_has_an_escrow_if_the_cluster_version_allows_it() {
-        let with_escrow = |version| -> Vec<String> {
-            let policies = starter_policies(version).into_iter();
-            policies.filter(|policy| policy.escrow.is_some()).map(|policy| policy.name).collect()
-        };
-        assert_eq!(with_escrow(3), ["per-user"]);
-        assert_eq!(with_escrow(2), [""; 0]);
-    }
 }

@@ -398,17 +398,6 @@ fn nothing_moves_without_a_majority() {
 }
 
 #[test]
-fn cluster_version_rises_by_itself_only_to_2() {
-    let mut cluster = model(3, 3);
-    cluster.state.cluster_version = 1;
-    let mut status = cluster.status();
-    status.nodes[2].commands_version = 1;
-    assert!(!next(&cluster.state, &status).iter().any(|step| matches!(step, Step::Agree(_))));
-    cluster.settle();
-    assert_eq!(cluster.state.cluster_version, 2);
-}
-
-#[test]
 fn leaderships_do_not_move_to_a_disk_that_is_turning_slow() {
     let mut cluster = model(3, 3);
     cluster.with_warnings.insert(NodeId(1));

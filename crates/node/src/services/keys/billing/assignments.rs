@@ -1,28 +1,18 @@
 //! Changes the plans of keys, and audits that. `Assign` and `Unassign` are forms of `Change`.
 
 use quorate_core::reasons::Reason;
-use quorate_core::{Answer, Assign, ChangeTime, PlanChange, Shard, ShardVersion, Stamp};
+use quorate_core::{Answer, Assign, ChangeTime, PlanChange, Shard, Stamp};
 use quorate_proto::convert::keys::plan_changes;
 use quorate_proto::convert::{plan_change_from_wire, preview_to_wire, refusal_to_wire, subscription_to_wire};
 use quorate_proto::v1::{self, ErrorCode, keys_call};
 use tonic::Status;
 
 use crate::auth::{Action, Scope};
-use crate::control::Feature;
-use crate::services::forward::{Changed, Served, ServiceCall, ShardLeader, require_feature};
-use crate::services::ingress::{error, upgrading};
+use crate::services::forward::{Changed, Served, ServiceCall, ShardLeader};
+use crate::services::ingress::{error};
 use crate::services::keys::batch::{Audited, Batch, Written, all_or_error};
 use crate::services::keys::invalid;
 use crate::services::node_command::ensure_owned;
-
-fn needs_version_5(request: &v1::PlanChangeRequest) -> bool {
-    request.dry_run || request.changes.iter().any(|it| it.at.is_some() || it.end_period || it.as_of_us.is_some())
-}
-
-/// Returns the new assignment, whose plan is empty for a removal.
-fn target(wire: &v1::PlanChange) -> v1::Assignment {
-    v1::Assignment { key: wire.key.clone(), plan: wire.plan().to_owned(), anchor: wire.anchor }
-}
 
 impl Batch for v1::PlanChangeRequest {
     type Change = v1::PlanChangeResult;
@@ -33,21 +23,13 @@ impl Batch for v1::PlanChangeRequest {
     }
 
     fn part(&self, indexes: &[usize]) -> keys_call::Call {
-        let changes = indexes.iter().map(|at| &self.changes[*at]);
-        if needs_version_5(self) {
-            keys_call::Call::Change(v1::PlanChangeRequest { changes: changes.cloned().collect(), ..*self })
-        } else {
-            keys_call::Call::Assign(v1::PlanAssignRequest {
-                assignments: changes.map(target).collect(),
-                top_up: self.top_up,
-            })
-        }
+        let changes = indexes.iter().map(|at| self.changes[*at].clone()).collect();
+        keys_call::Call::Change(v1::PlanChangeRequest { changes, ..*self })
     }
 
     fn outcome(reply: &v1::KeysReply, nth: usize) -> Option<Result<v1::PlanChangeResult, &v1::Error>> {
-        let v1::AssignmentOutcome { previous, error, result } = reply.assigned.get(nth)?;
-        let released = || v1::PlanChangeResult { previous: previous.clone().map(Into::into), ..Default::default() };
-        Some(error.as_ref().map_or_else(|| Ok(result.clone().unwrap_or_else(released)), Err))
+        let outcome = reply.assigned.get(nth)?;
+        outcome.error.as_ref().map(Err).or_else(|| outcome.result.clone().map(Ok))
     }
 }
 
@@ -65,17 +47,9 @@ impl ServiceCall {
     ) -> Result<v1::PlanChangeResponse, Status> {
         let changes = plan_changes(&request)?;
         self.permit_plans(request.changes.iter().filter_map(|wire| wire.plan.as_deref()).collect()).await?;
-        if needs_version_5(&request) {
-            self.validated(|state| require_feature(state, Feature::SUBSCRIPTIONS)).await?;
-        }
         let mut written = self.write(&request).await?;
-        for (wire, one) in request.changes.iter().zip(&mut written) {
-            let Ok(result) = &mut one.change else { continue };
+        for result in written.iter_mut().filter_map(|one| one.change.as_mut().ok()) {
             self.hide_foreign_warnings(result);
-            // A leader of an earlier release reports only the previous assignment.
-            let subscription = |assignment| v1::Subscription { key: wire.key.clone(), assignment, scheduled: None };
-            result.previous.get_or_insert_with(|| subscription(None));
-            result.current.get_or_insert_with(|| subscription(wire.plan.as_ref().map(|_| target(wire))));
         }
         if !request.dry_run {
             for action in [Action::PlanAssign, Action::PlanUnassign, Action::PlanUnschedule] {
@@ -94,7 +68,7 @@ impl ServiceCall {
 }
 
 impl ShardLeader<'_> {
-    /// Serves the form of earlier releases, in which an assignment without a plan is a removal.
+    /// Serves the form that a node of release 0.7.0 forwards, in which an assignment without a plan is a removal.
     pub(crate) async fn assign(&self, request: v1::PlanAssignRequest) -> Served {
         let mut request = v1::PlanChangeRequest::from(request);
         for change in &mut request.changes {
@@ -116,18 +90,14 @@ impl ShardLeader<'_> {
     /// Foresees each of `changes`, and executes those that store something.
     pub(in crate::services::keys) async fn assign_all(&self, changes: Vec<Assign>, is_dry_run: bool) -> Served {
         let reader = self.reader();
-        if reader.is_upgrading() {
-            return Err(upgrading(self.shard()));
-        }
         // A change that is skipped or only foreseen is judged at the shard's time, which must be recent.
         self.tick().await?;
         let policies = reader.policies();
         let patterns = self.request.patterns.as_slice();
         let may_leave = Scope::new(patterns).plan_filter(&policies);
-        let logged_patterns = if reader.version() >= ShardVersion::SCOPED_REMOVALS { patterns } else { &[] };
         let (mut results, mut commands) = (Vec::new(), Vec::new());
         for (place, command) in (0..).zip(changes) {
-            let command = command.with_patterns(logged_patterns);
+            let command = command.with_patterns(patterns);
             let foreseen = self.read(|view| {
                 let preview = || preview_to_wire(view.shard, view.now, &command).map_err(|it| refusal_to_wire(&it));
                 Ok(ensure_may_change(view.shard, &command, &may_leave).and_then(|()| preview()))

@@ -7,7 +7,7 @@
 //! Repeats are logged too, because the node that took the first attempt may have stopped before its line. The audit log
 //! cannot serve for this: it is bounded, and in the backup.
 //!
-//! Invariant: the targets and the forms of the lines never change, because a recovery reads the logs of earlier releases.
+//! Invariant: the targets and the forms of the lines never change, because a recovery reads old logs.
 
 use std::fmt::Write as _;
 

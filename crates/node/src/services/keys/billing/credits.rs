@@ -10,9 +10,9 @@ use tonic::Status;
 use super::assignments::time;
 use super::credit_log;
 use crate::auth::Action;
-use crate::control::{ControlState, Feature};
+use crate::control::{ControlState};
 use crate::services::forward::errors::{charged, mismatch};
-use crate::services::forward::{Repeat, Served, ServiceCall, ShardLeader, require_feature};
+use crate::services::forward::{Repeat, Served, ServiceCall, ShardLeader};
 use crate::services::keys::batch::Audited;
 use crate::services::keys::invalid;
 use crate::services::keys::paging::Remaining;
@@ -25,7 +25,7 @@ impl ServiceCall {
         let v1::CreditsChangeRequest { policy, key, .. } = &request;
         self.access.permit_policy(policy)?;
         let change = credit_change(&request)?;
-        self.validated(|state| ensure_credits(state, policy, change.void_units.is_some())).await?;
+        self.validated(|state| ensure_credits(state, policy)).await?;
         let call = keys_call::Call::Credit(request.clone());
         let written = self.write_one(key, call, |reply| Some((reply.credited?, reply.lot_expires_us))).await?;
         let result = written.change.as_ref().ok().map(|(credited, _)| credited);
@@ -36,7 +36,7 @@ impl ServiceCall {
         }
         let (credited, mut expires_us) = written.change?;
         if expires_us.is_none() && change.units.is_some() && change.expiry == Expiry::PeriodEnd {
-            // The leader runs an earlier release, or has just lost the key. If this read fails, the add is not
+            // The leader has just lost the key. If this read fails, the add is not
             // acknowledged, and its repeat is logged.
             let read = self.read_credits(v1::NamedKey { policy: policy.clone(), key: key.clone() }).await;
             let lots = read.map_err(|status| charged(status, true))?.lots;
@@ -53,7 +53,7 @@ impl ServiceCall {
     ) -> Result<v1::KeyCredits, Status> {
         self.access.permit_policy(&request.policy)?;
         check_key(&request.key)?;
-        self.validated(|state| ensure_credits(state, &request.policy, false)).await?;
+        self.validated(|state| ensure_credits(state, &request.policy)).await?;
         self.read_credits(request).await
     }
 
@@ -82,7 +82,7 @@ impl ServiceCall {
         request: v1::CreditsExportRequest,
     ) -> Result<v1::CreditsExportResponse, Status> {
         self.access.permit_policy(&request.policy)?;
-        self.validated(|state| ensure_credits(state, &request.policy, true)).await?;
+        self.validated(|state| ensure_credits(state, &request.policy)).await?;
         let mut remaining = Remaining::from_token(request.page_token.as_bytes())?;
         let part =
             v1::CreditsExportRequest { page_size: page_size(request.page_size), page_token: String::new(), ..request };
@@ -156,8 +156,7 @@ impl ShardLeader<'_> {
     }
 }
 
-fn ensure_credits(state: &ControlState, name: &str, needs_lots: bool) -> Result<(), Status> {
-    require_feature(state, if needs_lots { Feature::LOTS } else { Feature::CREDITS })?;
+fn ensure_credits(state: &ControlState, name: &str) -> Result<(), Status> {
     policy_with_credits(state.policy_defs(), name).map(drop)
 }
 

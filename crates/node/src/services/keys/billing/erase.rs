@@ -18,9 +18,9 @@ use tonic::Status;
 
 use super::credit_log;
 use crate::auth::{Action, Scope};
-use crate::control::{ControlCommand, ControlState, Feature, ShardInfo};
+use crate::control::{ControlCommand, ControlState, ShardInfo};
 use crate::services::forward::errors::{mismatch, refused};
-use crate::services::forward::{Forwarder, Repeat, Served, ServiceCall, ShardLeader, UNCONFIRMED, require_feature};
+use crate::services::forward::{Forwarder, Repeat, Served, ServiceCall, ShardLeader, UNCONFIRMED};
 use crate::services::ingress::error;
 
 impl ServiceCall {
@@ -29,7 +29,6 @@ impl ServiceCall {
         request: v1::EraseRequest,
     ) -> Result<v1::EraseResponse, Status> {
         check_key(&request.key)?;
-        self.validated(|state| require_feature(state, Feature::ERASURE)).await?;
         Box::pin(self.catch_up()).await?;
         let hash = self.hash_of(&request.key);
         if !request.dry_run {

@@ -7,10 +7,9 @@ use quorate_proto::convert::keys::{check_plans, list_plans, page_size};
 use quorate_proto::v1::{self, keys_call, plans_server};
 use tonic::{Request, Status};
 
-use crate::control::Feature;
 use crate::services::admin::Cluster;
 use crate::services::admin::catch_up::Freshness;
-use crate::services::forward::{Served, ServiceCall, ShardLeader, require_feature};
+use crate::services::forward::{Served, ServiceCall, ShardLeader};
 use crate::services::keys::paging::Remaining;
 use crate::services::keys::{Keys, Reply};
 
@@ -78,10 +77,10 @@ impl<C: Cluster> plans_server::Plans for Keys<C> {
 }
 
 impl ServiceCall {
-    /// Fails unless the cluster has plans, all of `names` exist, and the caller may use them.
+    /// Fails unless all of `names` exist, and the caller may use them.
     pub(in crate::services::keys) async fn permit_plans(&mut self, names: BTreeSet<&str>) -> Result<(), Status> {
         let names = Vec::from_iter(names);
-        self.validated(|state| require_feature(state, Feature::PLANS).and(check_plans(state.policy_defs(), &names)))
+        self.validated(|state| check_plans(state.policy_defs(), &names))
             .await?;
         let mut policies = names.iter().flat_map(|name| self.state.policy_defs().plan(name));
         policies.try_for_each(|(policy, _)| self.access.permit_policy(&policy.name))

@@ -1,6 +1,6 @@
 //! Reads a key's revision, replaces its whole subscription, and audits that.
 
-use quorate_core::{Assign, ChangeTime, PlanSync, ShardVersion, reasons};
+use quorate_core::{Assign, ChangeTime, PlanSync, reasons};
 use quorate_proto::convert::keys::{check_key, plan_sync};
 use quorate_proto::trailers;
 use quorate_proto::v1::{self, keys_call};
@@ -8,9 +8,8 @@ use tonic::Status;
 
 use super::assignments::{ensure_may_change, time};
 use crate::auth::{Action, Scope};
-use crate::control::Feature;
 use crate::services::forward::errors::refused;
-use crate::services::forward::{Served, ServiceCall, ShardLeader, require_feature};
+use crate::services::forward::{Served, ServiceCall, ShardLeader};
 use crate::services::keys::batch::Audited;
 use crate::services::keys::invalid;
 
@@ -20,7 +19,6 @@ impl ServiceCall {
         request: v1::PlanRevisionRequest,
     ) -> Result<v1::PlanRevisionResponse, Status> {
         check_key(&request.key)?;
-        self.validated(|state| require_feature(state, Feature::SYNC)).await?;
         let call = keys_call::Call::Revision(request.clone());
         self.write_one(&request.key, call, |reply| reply.revision).await?.change
     }
@@ -30,7 +28,6 @@ impl ServiceCall {
         request: v1::PlanSyncRequest,
     ) -> Result<v1::PlanChangeResult, Status> {
         let sync = plan_sync(&request)?;
-        self.validated(|state| require_feature(state, Feature::SYNC)).await?;
         self.permit_plans(sync.plan.as_deref().into_iter().chain(next_plan(&sync)).collect()).await?;
         let call = keys_call::Call::SyncPlan(request.clone());
         let written = self.write_one(&request.key, call, |mut reply| reply.assigned.pop()?.result).await?;
@@ -66,7 +63,6 @@ impl ShardLeader<'_> {
 
     /// Like [`change_plans`](Self::change_plans), for one sync. Its refusal fails the call.
     pub(crate) async fn sync_plan(&self, request: &v1::PlanSyncRequest) -> Served {
-        self.require_version(ShardVersion::SYNC)?;
         let sync = request.sync().map_err(invalid)?;
         let command = Assign::sync(&self.state.ring_secret(), &self.state.table_secret(), &request.key, sync);
         let mut reply = self.assign_all(vec![command.with_top_up(request.top_up)], request.dry_run).await?;

@@ -8,8 +8,8 @@ use quorate_proto::convert::keys::{check_key, check_plans, page_size, policy_wit
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
-use crate::control::{ControlState, Feature};
-use crate::services::forward::{Repeat, Served, ServiceCall, ShardLeader, require_feature};
+use crate::control::{ControlState};
+use crate::services::forward::{Repeat, Served, ServiceCall, ShardLeader};
 use crate::services::keys::invalid;
 use crate::services::keys::paging::Remaining;
 
@@ -65,7 +65,6 @@ impl ShardLeader<'_> {
 }
 
 fn ensure_recorded(state: &ControlState, name: &str) -> Result<(), Status> {
-    require_feature(state, Feature::PLANS)?;
     policy_with_usage(state.policy_defs(), name).map(drop)
 }
 

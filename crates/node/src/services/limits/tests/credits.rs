@@ -57,7 +57,7 @@ async fn handle_returns_credits_only_if_its_charge_could_take_them() {
 
 #[tokio::test(start_paused = true)]
 async fn credits_unblock_sync_and_erase_need_cluster_version_6() {
-    let service = MemoryCluster::at(ShardVersion::SUBSCRIPTIONS).keys_service();
+    let service = MemoryCluster::at(ShardVersion::V5).keys_service();
     let add = v1::CreditsChangeRequest::new("bucket", CreditChange::add("k", "lot", 1));
     let key = v1::NamedKey { policy: "bucket".into(), key: "k".into() };
     for status in [

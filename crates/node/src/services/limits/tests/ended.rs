@@ -137,7 +137,7 @@ async fn part_that_an_interrupted_settlement_missed_keeps_its_estimate() {
 #[tokio::test(start_paused = true)]
 async fn settlement_that_a_backup_holds_in_part_is_not_reported_as_an_expiry() {
     let settled = ended(Cause::Settled, &[30, 7]);
-    for (version, expected) in [(ShardVersion::NEWEST, settled), (ShardVersion::REQUEST_IDS, None)] {
+    for (version, expected) in [(ShardVersion::NEWEST, settled), (ShardVersion::V5, None)] {
         let cluster = MemoryCluster::at(version);
         let limits = cluster.keys().map(|key| limit("bucket", &key, 30));
         let handle = reserve(&cluster, &limits, "").await.handle.unwrap().text;
@@ -188,7 +188,7 @@ async fn final_total_keeps_its_units_after_a_correction() {
 #[tokio::test(start_paused = true)]
 async fn settlement_from_below_version_6_is_never_reported_as_an_expiry() {
     for shards in [1, 2] {
-        let cluster = MemoryCluster::at(ShardVersion::REQUEST_IDS);
+        let cluster = MemoryCluster::at(ShardVersion::V5);
         let limits = &cluster.keys().map(|key| limit("bucket", &key, 30))[..shards];
         let first = reserve(&cluster, limits, "").await;
         cluster.settle(&first.handle.as_ref().unwrap().text, &[7]).await.unwrap();

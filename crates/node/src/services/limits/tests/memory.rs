@@ -129,7 +129,7 @@ async fn later_round_of_a_check_is_committed_although_the_memory_fills() {
 /// last `seconds`. Fills a cluster with 1/1024 of the bounds that the three default shards can reach at version 5.
 async fn sustained_rate(seconds: u64, call: impl AsyncFn(&MemoryCluster, String) -> Result<(), Status>) -> u64 {
     let cluster = MemoryCluster::new();
-    let cap = Budget::Handles.cap_at(quorate_core::ShardVersion::REQUEST_IDS);
+    let cap = Budget::Handles.cap_at(quorate_core::ShardVersion::V5);
     cluster.set_bounds(Bounds { session_bytes: 3 * cap / 2 / 1024, ..Bounds::default() });
     cluster.age(1 << 32);
     let mut calls = 0_u64;

@@ -1,6 +1,5 @@
 //! Tests of the service against shards in memory.
 
-mod adapters;
 mod cluster;
 mod credits;
 mod ended;

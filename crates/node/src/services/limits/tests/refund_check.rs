@@ -164,7 +164,7 @@ async fn batched_refund_needs_the_principal_of_the_check_and_its_right() {
 
 #[tokio::test(start_paused = true)]
 async fn refund_that_a_shard_forgot_below_version_6_is_not_made_again() {
-    let cluster = MemoryCluster::at(ShardVersion::REQUEST_IDS);
+    let cluster = MemoryCluster::at(ShardVersion::V5);
     let limits = [limit("api", "k", 3)];
     let message = message(&limits, true);
     cluster.check(&limits, "").await.unwrap();

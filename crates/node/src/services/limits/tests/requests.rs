@@ -84,7 +84,7 @@ async fn denial_is_stored_only_if_the_caller_or_the_node_has_resent_the_call() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_request_and_old_cluster_are_refused() {
-    let (cluster, limits) = (MemoryCluster::at(ShardVersion::SHARES), [limit("api", "k", 1)]);
+    let (cluster, limits) = (MemoryCluster::at(ShardVersion::V4), [limit("api", "k", 1)]);
     for request in [id(""), id(&"x".repeat(256)), lasting(9), lasting(86_401)] {
         assert_eq!(reason(cluster.request(&limits, request).await), "InvalidArgument");
     }
