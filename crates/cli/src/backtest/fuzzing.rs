@@ -31,8 +31,8 @@ pub fn requests(
     Ok(requests)
 }
 
-/// Returns the last assignment of each key in the file at `path`. `flags` are those of `plan import`, and `plans` are the
-/// valid names.
+/// Returns the last assignment of each key in the file at `path`. `flags` are those of `plan import`, and `plans` are
+/// the valid names.
 pub fn assignments(path: &Path, flags: &str, plans: &[String]) -> Result<Vec<Assignment>, Box<dyn Error>> {
     let command = Layout::augment_args(Command::new("import").no_binary_name(true));
     let layout = Layout::from_arg_matches(&command.try_get_matches_from(flags.split_whitespace())?)?;

@@ -58,12 +58,8 @@ impl Run {
 }
 
 /// Runs all callers to completion and returns the elapsed time. `keys` creates each caller's key generator.
-pub(crate) async fn run(run: &Arc<Run>, plan: &Workload, ask: impl Checker, keys: impl Fn(usize) -> Keys) -> Duration {
-    run_on(run, plan, &[ask], keys).await
-}
-
-/// Like [`run`], but divides the callers evenly among `checkers`.
-pub(crate) async fn run_on(
+/// The callers are divided evenly among `checkers`.
+pub(crate) async fn run(
     run: &Arc<Run>,
     plan: &Workload,
     checkers: &[impl Checker],
@@ -148,7 +144,7 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         let state = Arc::new(Run::default());
         let keys = |caller| Keys::new("k", 4, Distribution::Uniform, 1.0, caller as u64);
-        let took = runtime.block_on(run(&state, &plan, Slow(slow), keys));
+        let took = runtime.block_on(run(&state, &plan, &[Slow(slow)], keys));
         (state, took)
     }
 
@@ -168,7 +164,7 @@ mod tests {
         let state = Arc::new(Run::default());
         let plan = Workload { duration: Some(Duration::from_secs(1)), ..PLAN };
         let keys = |caller| Keys::new("k", 4, Distribution::Uniform, 1.0, caller as u64);
-        run_on(&state, &plan, &[Slow(Duration::from_millis(10)), Slow(Duration::from_millis(100))], keys).await;
+        run(&state, &plan, &[Slow(Duration::from_millis(10)), Slow(Duration::from_millis(100))], keys).await;
         assert_eq!(state.tallies.total().decided(), 2 * 100 + 2 * 10);
     }
 
@@ -208,7 +204,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(3_500)).await;
             state.stop();
         };
-        let (took, ()) = tokio::join!(run(&state, &plan, Slow(Duration::ZERO), keys), stops);
+        let (took, ()) = tokio::join!(run(&state, &plan, &[Slow(Duration::ZERO)], keys), stops);
         assert!(took < Duration::from_secs(4), "{took:?}");
         assert_eq!(state.tallies.total().decided(), 4);
     }

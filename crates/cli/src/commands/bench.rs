@@ -220,7 +220,7 @@ async fn bench(global: &Global, policy: String, args: &BenchArgs) -> Outcome {
         Keys::new(&args.key_prefix, args.keys, args.distribution, args.skew, args.seed.wrapping_add(caller as u64))
     };
     let elapsed = tokio::select! {
-        elapsed = load::run_on(&state, &plan, &checkers, keys) => elapsed,
+        elapsed = load::run(&state, &plan, &checkers, keys) => elapsed,
         never = show_progress("decisions", || state.tallies.so_far(), || state.stop(), plan.checks) => match never {},
     };
     let (own, others) = (cpu::own().saturating_sub(own_before), others()?.saturating_sub(others_before));

@@ -10,7 +10,6 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use quorate_backup::{BackupError, Reader};
-use quorate_client::ErrorKind;
 use quorate_core::text::number::whole_in;
 use quorate_core::{GroupId, ShardVersion};
 use quorate_proto::convert::stored_cluster_version;
@@ -23,7 +22,7 @@ use crate::global::Global;
 use crate::output::{note, show};
 use crate::signals::Termination;
 use crate::views::hex;
-use crate::views::snapshot::{GroupView, SnapshotView, VersionedSnapshotView};
+use crate::views::snapshot::{GroupView, SnapshotView};
 use crate::{caps, connect, duration, retention};
 
 /// The subcommands of `snapshot`.
@@ -160,7 +159,7 @@ async fn run_in_background<T: Send + 'static>(work: impl FnOnce() -> T + Send + 
 }
 
 /// Reads the whole backup, verifying each shard's state against its recorded digest.
-fn inspect(file: &Path) -> Result<VersionedSnapshotView, Failure> {
+fn inspect(file: &Path) -> Result<SnapshotView, Failure> {
     let file_error = |problem: &dyn std::fmt::Display| Failure::failed(format!("{}: {problem}", file.display()));
     let opened = File::open(file).map_err(|error| file_error(&error))?;
     let bytes = opened.metadata().map_err(|error| file_error(&error))?.len();
@@ -196,7 +195,7 @@ fn inspect(file: &Path) -> Result<VersionedSnapshotView, Failure> {
     }
     // A salvaged control group may end before a raise that a shard has followed. A restore uses the higher version.
     let raised = (shard_version > ShardVersion::FIRST).then_some(shard_version.get());
-    Ok(VersionedSnapshotView { snapshot: view, cluster_version: control_version.max(raised) })
+    Ok(SnapshotView { cluster_version: control_version.max(raised), ..view })
 }
 
 #[cfg(test)]
@@ -274,9 +273,7 @@ mod tests {
             let lines: Vec<&str> = table.lines().collect();
             assert_eq!(lines[2], format!("format   cluster version {text}"));
             assert!(lines[5].contains("KEYS  POLICY SET  TIME"), "{table}");
-            let mut json = serde_json::to_value(&view.snapshot).unwrap();
-            json["cluster_version"] = version.into();
-            assert_eq!(serde_json::to_value(&view).unwrap(), json);
+            assert_eq!(serde_json::to_value(&view).unwrap()["cluster_version"], serde_json::json!(version));
         }
     }
 
@@ -286,7 +283,7 @@ mod tests {
         let file = directory.path().join("backup");
         let bytes = sample_backup(&control_state(2), 2);
         fs::write(&file, &bytes).unwrap();
-        let view = inspect(&file).unwrap().snapshot;
+        let view = inspect(&file).unwrap();
         assert_eq!(
             view.groups.iter().map(|group| (group.group, group.keys)).collect::<Vec<_>>(),
             [(1, Some(0)), (2, Some(0)), (0, None)]

@@ -1,8 +1,8 @@
 //! Splits a file into lines of text, however it was compressed or encoded.
 //!
 //! gzip is unpacked. The encoding is that of the byte-order mark, or else the one that the user names, or else UTF-8. A
-//! line with invalid bytes is marked, and its reader decides whether they matter. Lines may end with LF, CRLF or CR. The
-//! first lines can be inspected before they are read.
+//! line with invalid bytes is marked, and its reader decides whether they matter. Lines may end with LF, CRLF or CR.
+//! The first lines can be inspected before they are read.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -33,8 +33,8 @@ const UNSUPPORTED: [(&[u8], &str); 6] = [
 ];
 
 /// The error about a line with invalid bytes, in a command that has `--encoding`.
-pub(crate) const INVALID_BYTES: &str = "the line has bytes that are invalid in its encoding; save the file as UTF-8, or name \
-                                        its encoding, as with --encoding windows-1252";
+pub(crate) const INVALID_BYTES: &str = "the line has bytes that are invalid in its encoding; save the file as UTF-8, \
+                                        or name its encoding, as with --encoding windows-1252";
 
 /// Parses the value of `--encoding`.
 pub(crate) fn parse_encoding(name: &str) -> Result<&'static Encoding, ArgumentError> {

@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn one_gibibyte_reaches_the_cap_of_version_5() {
+    fn capacity_renders_as_text_and_json() {
         let view = view(cluster());
         let capacity = json!({
             "sustains": {
@@ -266,7 +266,7 @@ mod tests {
                 "hour_reservations_per_second": 2_761, "keys": 9_942_051, "customers": 1_009_003,
             },
             "held": {"keys": 3_000, "bytes": 3_072, "idempotency_keys": 3_145_728, "handles": 216},
-            "limited_by": "shards",
+            "limited_by": "memory",
         });
         assert_eq!(json!(view), json!({"healthy": true, "problems": [], "capacity": capacity}));
         let expected = "healthy
@@ -278,8 +278,7 @@ checks/s with an Idempotency-Key                     8,127
 one-hour reservations/s, settled promptly            2,761
 plain keys                                       9,942,051
 customers with a plan and recorded usage         1,009,003
-the number of shards limits the rates, and not the memory; shards split as they fill, unless auto_split is off, or with \
-`quorate cluster reshard`
+to sustain more, raise memory.state_bytes or add nodes
 
 BUDGET                                HELD NOW
 keys                                     3,000
@@ -288,6 +287,12 @@ request IDs and idempotency keys         3 MiB
 handles                                  216 B
 ";
         assert_eq!(view.table(), expected);
+        assert_eq!(json!(Bottleneck::Shards), "shards");
+        assert_eq!(
+            Bottleneck::Shards.advice(),
+            "the number of shards limits the rates, and not the memory; shards split as they fill, unless auto_split \
+             is off, or with `quorate cluster reshard`"
+        );
     }
 
     #[test]

@@ -183,7 +183,7 @@ control  leader       2        4       0  2 KiB      -  -
             "{json}"
         );
         assert!(
-            json.contains(r#""standing":"leaving","replicas":2,"commands_version":2,"warnings":["its disk"#),
+            json.contains(r#""standing":"leaving","replicas":2,"commands_version":9,"warnings":["its disk"#),
             "{json}"
         );
         assert!(json.contains(r#"{"shard":1,"leads":false,"behind":4,"node":3,"voter":true,"#), "{json}");

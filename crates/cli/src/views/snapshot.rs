@@ -17,6 +17,8 @@ pub(crate) struct SnapshotView {
     pub(crate) version: String,
     pub(crate) bytes: u64,
     pub(crate) groups: Vec<GroupView>,
+    /// The cluster version that a restored cluster starts at, or `None` if the file does not tell.
+    pub(crate) cluster_version: Option<u32>,
 }
 
 /// One Raft group in a backup. Group 0 is the control group.
@@ -36,37 +38,16 @@ pub(crate) struct GroupView {
     pub(crate) digest: Option<String>,
 }
 
-/// The output of `snapshot save` and `snapshot inspect`: the summary, and the version that a restore needs.
-#[derive(Debug, Serialize)]
-pub(crate) struct VersionedSnapshotView {
-    #[serde(flatten)]
-    pub(crate) snapshot: SnapshotView,
-    /// The cluster version that a restored cluster starts at, or `None` if the file does not tell.
-    pub(crate) cluster_version: Option<u32>,
-}
-
-impl View for VersionedSnapshotView {
+impl View for SnapshotView {
     fn table(&self) -> String {
         let version = match self.cluster_version {
             Some(version) => format!("{version}, which the quorated that restores it must support"),
             None => "unknown, because the control state is missing or unreadable".to_owned(),
         };
-        self.snapshot.table_with(&format!("format   cluster version {version}\n"))
-    }
-}
-
-impl View for SnapshotView {
-    fn table(&self) -> String {
-        self.table_with("")
-    }
-}
-
-impl SnapshotView {
-    /// Renders the summary, with the `extra` lines after the one that says when it was saved.
-    fn table_with(&self, extra: &str) -> String {
         let keys: u64 = self.groups.iter().filter_map(|group| group.keys).sum();
         let head = format!(
-            "cluster  {} ({})\nsaved    {} by quorated {}\n{extra}holds    {} keys, {} bytes; no corruption found\n\n",
+            "cluster  {} ({})\nsaved    {} by quorated {}\nformat   cluster version {version}\n\
+             holds    {} keys, {} bytes; no corruption found\n\n",
             self.cluster_name,
             self.cluster_id,
             time(self.saved_at_us),

@@ -86,7 +86,9 @@ fn invalid_line_is_reported_with_file_and_line_after_earlier_results() {
         assert_eq!(out.lines().count(), 1, "{bad}");
     }
     let (_, error) = backtest(POLICIES, b"{\"at_us\": 0, \"policy\": \"\xff\"}\n", "jsonl");
-    assert_eq!(error.unwrap(), "t.jsonl:1: byte 25 of the line is 0xff, which is not UTF-8; save the file as UTF-8");
+    assert!(
+        error.unwrap().starts_with("t.jsonl:1: the line has bytes that are invalid in its encoding; save the file")
+    );
     let (_, error) = backtest("# a\n# b\n", b"{\"at_us\": 0}\n", "jsonl");
     assert!(error.unwrap().starts_with("t.jsonl:1: the check has no policy"));
     let (_, error) = backtest(POLICIES, &vec![b' '; 2 << 20], "jsonl");

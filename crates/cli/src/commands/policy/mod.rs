@@ -33,11 +33,7 @@ pub(crate) enum PolicyCommand {
     /// Print policies in the file format that `policy apply` reads
     Get(GetArgs),
     /// Show who changed which values and why, newest first
-    #[command(name = "log")]
-    History(LogArgs),
-    /// Like `History`, for all policies. The command line never produces it.
-    #[command(skip)]
-    Log,
+    Log(LogArgs),
     /// Remove policies and discard the usage recorded under them
     Rm(RmArgs),
     /// Check a policy file and report all errors, without contacting a cluster
@@ -188,8 +184,7 @@ pub(crate) fn run(global: &Global, command: PolicyCommand) -> Outcome {
         }
         PolicyCommand::Ls => block_on(inspect::list(global)),
         PolicyCommand::Get(args) => block_on(inspect::get(global, args)),
-        PolicyCommand::History(args) => block_on(inspect::log(global, &args.names)),
-        PolicyCommand::Log => block_on(inspect::log(global, &[])),
+        PolicyCommand::Log(args) => block_on(inspect::log(global, &args.names)),
         PolicyCommand::Diff(args) => block_on(inspect::diff(global, args)),
         PolicyCommand::Apply(args) => block_on(change::apply(global, args)),
         PolicyCommand::Rollback(args) => block_on(change::rollback(global, args)),

@@ -311,13 +311,6 @@ impl View for ChangesView {
     }
 }
 
-/// The recent policy changes, by name only.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct LogView {
-    /// The recent changes, newest first.
-    pub(crate) changes: Vec<RecordView>,
-}
-
 /// One entry of the policy log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct RecordView {
@@ -353,12 +346,6 @@ impl RecordView {
     }
 }
 
-impl View for LogView {
-    fn table(&self) -> String {
-        columns(["SET", "WHEN", "CHANGED"], &["SET"], self.changes.iter().map(RecordView::row).collect())
-    }
-}
-
 /// The policies of a valid file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct ValidView {
@@ -383,12 +370,6 @@ impl ValidView {
             1 => format!("{file}: 1 policy, valid\n"),
             more => format!("{file}: {more} policies, all valid\n"),
         }
-    }
-}
-
-impl View for ValidView {
-    fn table(&self) -> String {
-        self.policy_table() + &self.verdict()
     }
 }
 

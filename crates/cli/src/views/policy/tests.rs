@@ -124,17 +124,10 @@ fn policy_log_renders_as_table_and_json() {
         unlisted: 1200,
         ..RecordView::default()
     };
-    let view = LogView { changes: vec![changed, more] };
+    assert_eq!(changed.row(), ["12", "2001-09-09 01:46:40 UTC", "changed per-user"]);
+    assert_eq!(more.row(), ["9", "1970-01-01 00:00:00 UTC", "added login-2, gate; removed login; and 1,200 more"]);
     assert_eq!(
-        view.table(),
-        "\
-SET  WHEN                     CHANGED
- 12  2001-09-09 01:46:40 UTC  changed per-user
-  9  1970-01-01 00:00:00 UTC  added login-2, gate; removed login; and 1,200 more
-"
-    );
-    assert_eq!(
-        serde_json::to_string(&view.changes[0]).unwrap(),
+        serde_json::to_string(&changed).unwrap(),
         r#"{"version":12,"at_us":1000000000999999,"added":[],"changed":["per-user"],"removed":[],"unlisted":0}"#
     );
 }
