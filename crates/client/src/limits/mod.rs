@@ -130,9 +130,9 @@ impl Limits {
         self
     }
 
-    /// Sets whether the denial of a request ID is stored even without [`retry`](RequestId::retry), so that a copy from a proxy
-    /// that resends is never charged later. By default that holds only for generated IDs, and only until stored denials
-    /// fill their quota. Without such a proxy, `false` saves their memory.
+    /// Sets whether the denial of a request ID is stored even without [`retry`](RequestId::retry), so that a copy from
+    /// a proxy that resends is never charged later. By default that holds only for generated IDs, and only until stored
+    /// denials fill their quota. Without such a proxy, `false` saves their memory.
     #[must_use]
     pub fn keep_denials(mut self, keeps_denials: bool) -> Self {
         self.id.keeps_denial = keeps_denials;

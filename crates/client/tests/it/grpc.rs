@@ -153,7 +153,14 @@ impl v1::admin_server::Admin for Node {
         Ok(Response::new(v1::PolicyApplyResponse { version: 6, changes, warnings, ..Default::default() }))
     }
 
-    async fn policy_list(&self, _: Request<v1::PolicyListRequest>) -> Result<Response<v1::PolicyListResponse>, Status> {
+    async fn policy_list(
+        &self,
+        request: Request<v1::PolicyListRequest>,
+    ) -> Result<Response<v1::PolicyListResponse>, Status> {
+        // Only node 1 implements the reports. The others act like an older release.
+        if request.get_ref().false_positives && self.id > 1 {
+            return Err(Status::unimplemented(""));
+        }
         let set = PolicyDefs::new(PolicyVersion(6), self.fake.policy_defs().iter().cloned());
         Ok(Response::new(v1::PolicyListResponse {
             policies: Some(quorate_proto::convert::defs_to_wire(&set)),
@@ -183,13 +190,8 @@ impl v1::admin_server::Admin for Node {
         std::future::pending().await
     }
 
-    /// Only node 1 implements this call. The others act like an older release.
     async fn policy_log(&self, _: Request<v1::PolicyLogRequest>) -> Result<Response<v1::PolicyLogResponse>, Status> {
-        if self.id > 1 {
-            return Err(Status::unimplemented(""));
-        }
-        let record = |version| v1::PolicyRecord { version, changed: vec!["ten".into()], ..Default::default() };
-        Ok(Response::new(v1::PolicyLogResponse { records: vec![record(5), record(6)] }))
+        Err(Status::unimplemented("not used by this client"))
     }
 
     type SnapshotSaveStream = BoxStream<'static, Result<v1::SnapshotSaveResponse, Status>>;
@@ -596,9 +598,9 @@ async fn node_and_shard_requests_reach_the_server_intact() {
 async fn call_unimplemented_by_an_older_node_is_tried_on_the_next() {
     let fake = Fake::new(1);
     let ((old, _stop), (new, _stop_too)) = (serve(&fake, 2).await, serve(&fake, 1).await);
-    let log = Admin::new([&old, &new]).unwrap().policies().history().await.unwrap();
-    assert_eq!(log.iter().map(|revision| revision.record.version.0).collect::<Vec<_>>(), [6, 5]);
-    let error = Admin::new([&old]).unwrap().policies().history().await.unwrap_err();
+    let reports = Admin::new([&old, &new]).unwrap().policies().reports().await.unwrap();
+    assert_eq!(reports.defs.as_slice(), fake.policy_defs().as_slice());
+    let error = Admin::new([&old]).unwrap().policies().reports().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Protocol);
     assert!(error.to_string().contains("runs an older release"), "{error}");
 }

@@ -52,14 +52,17 @@ fn lost_then_refused(number: usize) -> Status {
 }
 
 #[tokio::test]
-async fn retries_share_one_generated_key_and_end_at_a_final_error() {
+async fn retries_share_one_generated_id_and_end_at_a_final_error() {
     let (endpoints, received) = nodes(lost_then_refused).await;
     for may_have_charged in [true, false] {
         let error = limits(&endpoints).check(limit("api", "alice")).await.unwrap_err();
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::IdempotencyFull, may_have_charged));
     }
     let received = received.lock().unwrap();
-    assert_eq!(received.iter().map(|request| *request == received[0]).collect::<Vec<_>>(), [true, true, true, false]);
+    let id = |body: &Bytes| v1::CheckWithId::decode(body.slice(5..)).unwrap().request.unwrap().id;
+    // The second call is sent once more, without asking to store its denial.
+    let is_first = Vec::from_iter(received.iter().map(|body| id(body) == id(&received[0])));
+    assert_eq!(is_first, [true, true, true, false, false]);
 }
 
 #[tokio::test]

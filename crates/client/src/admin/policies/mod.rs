@@ -114,7 +114,8 @@ impl<'a> Policies<'a> {
 impl ListPolicies<'_> {
     /// Asks for the policies as they were at `version`. To roll back, [apply](Policies::apply) them with `prune`.
     ///
-    /// The request then also fails with [`ErrorKind::NotFound`] if there is no such version yet or it is no longer kept.
+    /// The request then also fails with [`ErrorKind::NotFound`] if there is no such version yet or it is no longer
+    /// kept.
     pub fn at_version(self, version: PolicyVersion) -> Self {
         ListPolicies { version: Some(version), ..self }
     }

@@ -1,7 +1,8 @@
 //! Runs the calls that charge under a request ID or an idempotency key.
 //!
-//! A [`Request`] performs the actions of its `life_cycle`, which makes all decisions by the call's `terms`. A frame serves the usual case: the first
-//! use of a check's ID, with keys that no split can divide. A unary call serves all others, and reaches the same record.
+//! A [`Request`] performs the actions of its `life_cycle`, which makes all decisions by the call's `terms`. A frame
+//! serves the usual case: the first use of a check's ID, with keys that no split can divide. A unary call serves all
+//! others, and reaches the same record.
 //!
 //! - `call` has the messages, and `frame` the two paths that need none.
 //! - `decide` adds what a client's call has beyond one of [`Limits`](crate::limits::Limits): the circuit breaker and the fallback.

@@ -1,4 +1,4 @@
-//! [`Terms`]: the duties of a call that charges. They follow from its [`RequestId`] alone, and from whether the caller wants
+//! [`Terms`]: the duties of a call that charges. They follow from its [`RequestId`], and from whether the caller wants
 //! a late grant refunded.
 
 use quorate_proto::v1;
@@ -28,8 +28,8 @@ pub(super) enum Terms {
     Forwarded,
     /// A gateway numbers the call to give up a late grant. Its caller moves on.
     Delegated,
-    /// The client numbers the call and moves on. It gives up all that the caller is not served on if `refunds_late`, and
-    /// otherwise only the parts of a waiting call's last denial that are not rolled back.
+    /// The client numbers the call and moves on. It gives up all that the caller is not served on if `refunds_late`,
+    /// and otherwise only the parts of a waiting call's last denial that are not rolled back.
     Held { skips: Skips, refunds_late: bool },
 }
 

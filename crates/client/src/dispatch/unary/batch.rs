@@ -1,7 +1,7 @@
 //! Sends the calls that are ready at the same moment, for one endpoint and with the same credentials, in one request.
 //!
-//! No call waits for others: a batch leaves as soon as the runtime has run the tasks that are ready. A call that is alone
-//! is handed back to go by itself.
+//! No call waits for others: a batch leaves as soon as the runtime has run the tasks that are ready. A call that is
+//! alone is handed back to go by itself.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
