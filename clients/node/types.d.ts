@@ -49,7 +49,10 @@ export interface DecisionEvent {
 export interface CallOptions {
   /** Replaces the client's timeout. */
   timeoutMs?: number | undefined;
-  /** Cancels the call, which then rejects with the signal's reason. It may still be charged, and a started settlement or refund completes. */
+  /**
+   * Cancels the call, which then rejects with the signal's reason. It may still be charged, but a reservation, a permit or a wait
+   * without your request ID is given back. A started settlement or refund completes.
+   */
   signal?: AbortSignal | undefined;
 }
 

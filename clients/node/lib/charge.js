@@ -1,4 +1,4 @@
-// A check or a reservation that has an identity, and the requests that undo it.
+// A check, a reservation or a permit that has an identity, and the requests that undo it.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 /** @import { QuorateError } from "./error.js" */
@@ -35,7 +35,7 @@ const earlierGrants = new WeakMap();
  * @returns {string}
  */
 function chargeName({ body, identity }) {
-  return JSON.stringify([body.limits[0]?.key, identity.text]);
+  return JSON.stringify([(body.limits?.[0] ?? body).key, identity.text]);
 }
 
 /**

@@ -88,7 +88,7 @@ class Client {
     const { ttlMs, waitMs } = only(options, RESERVE);
     let pending;
     if (waitMs === undefined) {
-      pending = this.#once("reserve", { limits: limits.map(reservedBody), ttl_ms: ttlMs }, options).then(decision);
+      pending = this.#take("reserve", { limits: limits.map(reservedBody), ttl_ms: ttlMs }, options);
     } else if (Identity.isIn(options) && !(flag(options, "waitWithId", false) && options.requestId !== undefined)) {
       throw new TypeError("a reservation with a requestId needs waitWithId: true in order to wait; it cannot wait with an idempotencyKey");
     } else {
@@ -171,7 +171,7 @@ class Client {
   /** @type {Api.Client["takePermit"]} */
   async takePermit(policy, key, options = {}) {
     const [limit] = single(policy, key, options, KEYED);
-    return this.#observer.watch("takePermit", [limit], this.#once("permits/take", limitBody(limit), options).then(decision));
+    return this.#observer.watch("takePermit", [limit], this.#take("permits/take", limitBody(limit), options));
   }
 
   /** @type {Api.Client["renewPermit"]} */
@@ -448,6 +448,24 @@ class Client {
    */
   #once(route, body, options) {
     return this.#operate({ route, body, identity: this.#decider.identity(options) }, options);
+  }
+
+  /**
+   * Takes a reservation or a permit. If that fails, it gives back a grant under a generated ID, which nobody else can.
+   * @param {"reserve" | "permits/take"} route
+   * @param {object} body
+   * @param {Api.KeyedOptions} options
+   * @returns {Promise<Api.Decision>}
+   */
+  async #take(route, body, options) {
+    const charge = { route, body, identity: this.#decider.identity(options) };
+    try {
+      return decision(await this.#operate(charge, options));
+    } catch (error) {
+      const isInDoubt = charge.identity.mayHaveCharged || (error instanceof QuorateError && error.mayHaveCharged);
+      if (isInDoubt && charge.identity.isGenerated) void this.#decider.refunds.undo(charge);
+      throw error;
+    }
   }
 
   /**

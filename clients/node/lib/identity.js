@@ -128,14 +128,14 @@ class Identity {
 
   /**
    * Returns the headers and the members of the body that identify an attempt.
-   * @param {boolean} isResent
+   * @param {boolean} isInDoubt Whether an earlier attempt may have been executed.
    * @returns {{ headers?: Record<string, string>, members?: object }}
    */
-  attempt(isResent) {
+  attempt(isInDoubt) {
     if (this.isDeferred) return { headers: REFUND_IF_LATE };
     if (this.isDropped) return {};
     if (this.#isKey) return { headers: { "idempotency-key": this.text } };
-    const retry = isResent || this.#keepsDenial || undefined;
+    const retry = isInDoubt || this.#keepsDenial || undefined;
     // Without this header, `retry` would make even the error of a first attempt say that it may have charged.
     const headers = { "quorate-attempt-only": "true", ...this.number?.headers(this.position) };
     return { headers, members: { request_id: this.text, request_ttl_ms: this.#ttlMs, retry } };

@@ -234,14 +234,14 @@ class Refunds {
     if (!charge.identity.isGenerated) {
       grant = await ownGrant(charge, grant);
       if (!grant) return;
-    } else if (!grant && (charge.route === "reserve" || charge.body.refundable)) {
+    } else if (!grant && (charge.route !== "check" || charge.body.refundable)) {
       // A repeat gets the handle.
       grant = decision(await this.#send({ ...charge, unsentSignal: undefined }, until));
       if (!grant.allowed) return;
     }
     const body = grant?.handle ? { handle: grant.handle } : refundBody(charge);
     if (!body) return this.#warn("the shard had no memory for its request ID");
-    await this.#send({ route: "refund", body }, until);
+    await this.#send({ route: charge.route === "permits/take" ? "permits/release" : "refund", body }, until);
   }
 
   /**

@@ -239,7 +239,7 @@ class Transport {
     for (let attempt = 1; ; attempt++) {
       const unsentStop = mayHaveCharged ? undefined : call.unsentSignal;
       unsentStop?.throwIfAborted();
-      const own = identity?.attempt(mayHaveCharged || outage !== undefined);
+      const own = identity?.attempt(mayHaveCharged);
       const body = JSON.stringify(own?.members ? Object.assign({}, call.body, own.members) : call.body);
       const headers = this.#mergeHeaders(common, call.headers, own?.headers);
       const index = this.#current;

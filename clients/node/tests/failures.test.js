@@ -8,6 +8,7 @@ const { setImmediate } = require("node:timers/promises");
 const { Client, expressMiddleware, parseRetryAfter } = require("..");
 const { floorUnits } = require("../lib/waiting/units.js");
 const { until } = require("./cluster.js");
+const { captureWarnings } = require("./warnings.js");
 
 const HOUR_MS = 3_600_000;
 const GRANT = { allowed: true, degraded: false, decided_by: "cluster", limits: [] };
@@ -24,7 +25,7 @@ const successor = (id) => `after:${createHash("sha256").update(id).digest("hex")
  * @returns {Record<string, object[]>} The bodies that each route has got.
  */
 function gateway(context, routes) {
-  const seen = { check: [], peek: [], reserve: [], refund: [], settle: [], block: [] };
+  const seen = { check: [], peek: [], reserve: [], refund: [], settle: [], block: [], "permits/take": [], "permits/release": [] };
   context.mock.method(globalThis, "fetch", async (url, { body, signal }) => {
     const route = url.split("/v1/")[1];
     const index = seen[route].push(JSON.parse(body)) - 1;
@@ -126,6 +127,47 @@ test("a wait that ends in an outage gives its reservation back", async (context)
   await until(() => seen.refund.length > 0);
   assert.deepEqual([seen.reserve[1], seen.refund], [seen.reserve[0], [{ handle: "h" }]]);
 });
+
+for (const [method, route, undoRoute] of [
+  ["reserve", "reserve", "refund"],
+  ["takePermit", "permits/take", "permits/release"],
+]) {
+  test(`${method} gives back a grant whose handle its caller does not get`, async (context) => {
+    const warnings = captureWarnings(context);
+    for (const [answer, timeoutMs, error] of [
+      [NEVER, HOUR_MS, { name: "AbortError" }],
+      [NEVER, 10, { code: "deadline", mayHaveCharged: true }],
+      [failure("internal", true), HOUR_MS, { code: "internal", mayHaveCharged: true }],
+    ]) {
+      const seen = gateway(context, { [route]: [answer, { ...GRANT, handle: "h" }], [undoRoute]: [{}] });
+      const stop = new AbortController();
+      const call = new Client({ keepDenials: false })[method]("p", "k", { timeoutMs, signal: stop.signal });
+      const failed = assert.rejects(call, error);
+      await until(() => seen[route].length > 0);
+      if (error.name) stop.abort();
+      await failed;
+      await until(() => seen[undoRoute].length > 0);
+      assert.deepEqual([seen[route].slice(1), seen[undoRoute]], [[{ ...seen[route][0], retry: true }], [{ handle: "h" }]]);
+    }
+    await setImmediate();
+    assert.doesNotMatch(warnings.join(), /stay charged/);
+  });
+
+  test(`${method} gives nothing back if it has the caller's identity, or was not charged`, async (context) => {
+    for (const [answers, options] of [
+      [[failure("internal", true)], { requestId: "r" }],
+      [[failure("internal", true)], { idempotencyKey: "r" }],
+      [[failure("internal")], {}],
+      [[], { signal: AbortSignal.abort() }],
+      [[failure("internal", true), DENIAL], {}],
+    ]) {
+      const seen = gateway(context, { [route]: answers });
+      await assert.rejects(new Client()[method]("p", "k", options));
+      await setImmediate();
+      assert.deepEqual([seen[route].length, seen[undoRoute]], [answers.length, []]);
+    }
+  });
+}
 
 test("a wait with a request ID keeps its content, and moves on after a replayed denial", async (context) => {
   const stored = { ...DENIAL, replayed: true };

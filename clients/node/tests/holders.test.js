@@ -13,6 +13,7 @@ const POLICIES = `policy = [
     { name = "monthly", algorithm = "sliding_log", limit = 1000, window = "1h" },
     { name = "burst", algorithm = "sliding_log", limit = 1, window = "1s" },
     { name = "pace", algorithm = "leaky_bucket", queue = 50, rate = "1/h" },
+    { name = "jobs", algorithm = "concurrency", limit = 1, ttl = "1h" },
 ]`;
 const BROKEN = { code: "internal", detail: "the answer was lost", may_have_charged: true };
 
@@ -160,6 +161,19 @@ test("a job that has missed its turn is not billed, and its repeat does not pass
   await other.reset("pace", "{job}");
   assert.deepEqual(await run(client, "late", true), [true, 200]);
   assert.deepEqual(await run(other, "late", true), [true, 200]);
+});
+
+test("a reservation or a permit that is canceled after its grant is given back", async (context) => {
+  for (const [method, policy, route, undoRoute] of [
+    ["reserve", "monthly", "reserve", "refund"],
+    ["takePermit", "jobs", "permits/take", "permits/release"],
+  ]) {
+    const stop = new AbortController();
+    const client = await proxied(context, { [route]: (forward) => forward().finally(() => stop.abort()) });
+    await assert.rejects(client[method](policy, "canceled", { signal: stop.signal }), { name: "AbortError" });
+    await until(() => count(client, undoRoute) === 1);
+    assert.deepEqual([count(client, route), await billed("canceled", policy)], [2, 0]);
+  }
 });
 
 test("a denied reservation takes no slot", async (context) => {

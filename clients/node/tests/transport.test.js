@@ -99,6 +99,21 @@ test("a generated request ID keeps its denial while there is memory", async (con
   }
 });
 
+test("only an attempt that may have charged makes the next one a retry", async (context) => {
+  const full = [503, { code: "full", detail: "no memory", may_have_charged: false }];
+  for (const [settings, options, answers, expected] of [
+    [{}, {}, [NOT_CHARGED, full, GRANT], ["id+retry", "id+retry", "id"]],
+    [{}, {}, [full, NOT_CHARGED, GRANT], ["id+retry", "id", "id"]],
+    [{}, {}, [full, UNKNOWN, GRANT], ["id+retry", "id", "id+retry"]],
+    [{ keepDenials: false }, {}, [NOT_CHARGED, GRANT], ["id", "id"]],
+    [{}, { requestId: "r" }, [NOT_CHARGED, UNKNOWN, NOT_CHARGED, GRANT], ["id", "id", "id+retry", "id+retry"]],
+  ]) {
+    const { url, seen } = await scripted(context, ...answers);
+    await new Client({ url, timeoutMs: 60_000, ...settings }).reserve("p", "k", options);
+    assert.deepEqual(seen.map(kind), expected);
+  }
+});
+
 test("the error of a retry never denies an earlier attempt", async (context) => {
   const retry = { requestId: "r", retry: true };
   const reused = [409, { code: "idempotency_key_reused", detail: "reused", may_have_charged: false }];
