@@ -122,13 +122,6 @@ impl Client {
         CheckMany::new(&self.dispatcher, checks.into_iter().map(Into::into).collect())
     }
 
-    /// Returns whether the `on_unavailable` settings of its policies could allow `spec` in an outage. Not part of the
-    /// stable API.
-    #[doc(hidden)]
-    pub fn has_fallback(&self, spec: &CheckSpec<'_>) -> bool {
-        self.dispatcher.may_allow(spec, FallbackOptions::default())
-    }
-
     /// Returns what `read` finds in the policy `name`, or `None` if it is not in this client's policy set. Not part of the
     /// stable API.
     #[doc(hidden)]
