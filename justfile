@@ -220,7 +220,7 @@ sim *args="--planted --seeds 10000":
 # Runs fault scenarios on real processes in private network namespaces: `just chaos [SEED] [WORD…]`. Needs iproute2 and nftables.
 chaos *args: (on-processes "chaos" args)
 
-# Upgrades a cluster of release 0.7.0, or `--from` an earlier one, under load, with a rollback; see `just test-upgrade --help`.
+# Upgrades a cluster of release 0.7.0 under load, with a rollback; see `just test-upgrade --help`.
 test-upgrade *args: (on-processes "test-upgrade" args)
 
 # Counts the failed checks in five rolling restarts; see `just bench-restart --help`.

@@ -145,9 +145,7 @@ impl ShardEntry {
             Self::Steps(StepList { form: Form::Batch(version, _), .. }) | Self::Upgrade(version) => *version,
             Self::Steps(StepList { steps, .. }) => {
                 let version = |step: &ShardStep| match step.group.min_version() {
-                    ShardVersion::V3 if step.early && step.group.can_be_early(ShardVersion::V4) => {
-                        ShardVersion::V4
-                    }
+                    ShardVersion::V3 if step.early && step.group.can_be_early(ShardVersion::V4) => ShardVersion::V4,
                     version => version,
                 };
                 steps.iter().map(version).fold(ShardVersion::V3, Ord::max)

@@ -19,7 +19,6 @@
 //! | [`platform`] | calls that differ between Linux and other systems |
 //! | [`testing`] | test doubles |
 
-
 mod auth;
 pub mod backup;
 pub mod caps;
@@ -45,4 +44,3 @@ mod shares;
 pub mod testing;
 pub mod tls;
 pub mod transport;
-

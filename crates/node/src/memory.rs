@@ -13,8 +13,8 @@
 use quorate_core::{Bounds, ShardId};
 use quorate_proto::v1::NodeProblem;
 
-use crate::control::placement::pool;
 use crate::control::ControlState;
+use crate::control::placement::pool;
 use crate::settings::Settings;
 use crate::{caps, platform};
 
@@ -167,7 +167,6 @@ pub fn bounds(state_bytes: u64, shards: usize) -> Bounds {
         session_bytes,
     }
 }
-
 
 #[cfg(test)]
 mod tests {

@@ -204,7 +204,7 @@ impl Load {
         let entry = ShardEntry::batch(ShardVersion::NEWEST, Stamp(self.stamp), [CommandList::new(frame, commands)]);
         let applied =
             self.shard.apply_log_entry(Term(1), Index(self.index), &entry, true).expect("the shard is upgraded");
-        let granted = |answer: &quorate_core::PlaceAnswer| match &answer.answer {
+        let granted = |answer: &quorate_core::CommandResult| match &answer.answer {
             quorate_core::Answer::Decision(decision) => decision.allowed,
             _ => false,
         };

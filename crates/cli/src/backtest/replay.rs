@@ -241,7 +241,7 @@ impl Replay {
         if self.assigned.is_empty() {
             return None;
         }
-        self.shard.subscription(at, &Assign::remove(&RING, &TABLE, key)).assignment
+        self.shard.billing().subscription(at, &Assign::remove(&RING, &TABLE, key)).assignment
     }
 
     /// Frees the shard, and returns the assignments that were made.

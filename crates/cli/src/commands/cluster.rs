@@ -217,7 +217,7 @@ async fn upgrade(global: &Global, consent: Consent) -> Outcome {
         consent.ensure_possible()?;
         let action = format!(
             "the cluster version will rise from {from} to {to}. This cannot be undone: no node can be rolled back to a \
-             release that lacks version {to}, and such a release cannot restore later backups. Old clients keep working"
+             release that lacks version {to}, and such a release cannot restore later backups"
         );
         consent.ask(&status.name, &action)?;
     }

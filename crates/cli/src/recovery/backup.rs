@@ -80,7 +80,7 @@ fn wallets(shard: &Shard, logs: &Logs) -> Wallets {
     for policy in shard.policy_defs().iter().filter(|policy| policy.credits) {
         let mut next = Some(Cursor::default());
         while let Some(cursor) = next {
-            let page = shard.lots(shard.stamp(), policy.id, cursor, usize::MAX);
+            let page = shard.billing().lots(shard.stamp(), policy.id, cursor, usize::MAX);
             for credits in page.items {
                 let name = (policy.name.to_string(), credits.key.clone());
                 if credits.balance < 0 || logs.mentions(&name) {

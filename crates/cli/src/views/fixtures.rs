@@ -38,7 +38,6 @@ pub(crate) fn status(nodes: u64, shards: &[&[u64]]) -> v1::ClusterStatusResponse
         version: "0.7.0".into(),
         commands_version: 8,
         cluster_version: 8,
-        old_clients: Some(0),
         log_bytes: 64 << 20,
         ..Default::default()
     };

@@ -3,7 +3,6 @@
 use quorate_client::admin::ClusterUpgrade;
 use serde::Serialize;
 
-use crate::human::count;
 use crate::output::View;
 use crate::views::cluster::{NodeView, StatusView};
 
@@ -44,8 +43,6 @@ pub(crate) struct VersionedStatusView<'a> {
     newest_version: u32,
     /// True if `cluster upgrade` would raise the version to `newest_version`.
     upgrade_possible: bool,
-    /// The number of connected clients that announce no capabilities, or `None` unless every node reported its count.
-    old_clients: Option<u64>,
 }
 
 impl<'a> VersionedStatusView<'a> {
@@ -54,8 +51,7 @@ impl<'a> VersionedStatusView<'a> {
         let newest_version = nodes().map(|node| node.commands_version).fold(cluster_version, u32::max);
         let is_pending = status.in_cluster && newest_version > cluster_version;
         let upgrade_possible = is_pending && nodes().all(|node| is_ready(node, newest_version));
-        let old_clients = nodes().try_fold(0, |sum: u64, node| Some(sum.saturating_add(node.old_clients?)));
-        VersionedStatusView { status, cluster_version, newest_version, upgrade_possible, old_clients }
+        VersionedStatusView { status, cluster_version, newest_version, upgrade_possible }
     }
 
     fn version_line(&self) -> String {
@@ -73,20 +69,6 @@ impl<'a> VersionedStatusView<'a> {
         }
     }
 
-    fn old_clients_line(&self) -> String {
-        if let Some(total) = self.old_clients {
-            return format!("old clients: {}", count(total));
-        }
-        let known = self.status.nodes.iter().filter_map(|node| node.old_clients).reduce(u64::saturating_add);
-        match known {
-            Some(known) => {
-                let unknown = self.names(|node| node.old_clients.is_none());
-                format!("old clients: unknown on {unknown}; {} on the other nodes", count(known))
-            }
-            None => "old clients: unknown".into(),
-        }
-    }
-
     /// Lists the nodes that pass `filter`, such as `n1, n3`.
     fn names(&self, filter: impl Fn(&NodeView) -> bool) -> String {
         let nodes = self.status.nodes.iter().filter(|node| filter(node));
@@ -100,7 +82,7 @@ fn is_ready(node: &NodeView, version: u32) -> bool {
 
 impl View for VersionedStatusView<'_> {
     fn table(&self) -> String {
-        self.status.table_with(&format!("{}\n{}\n", self.version_line(), self.old_clients_line()))
+        self.status.table_with(&format!("{}\n", self.version_line()))
     }
 }
 
@@ -111,62 +93,57 @@ mod tests {
     use super::*;
     use crate::views::fixtures::{kill, status, view};
 
-    /// Returns three nodes with the given supported versions and counts of old clients.
-    fn cluster(nodes: [(u32, Option<u64>); 3]) -> v1::ClusterStatusResponse {
+    /// Returns three nodes with the given supported versions.
+    fn cluster(versions: [u32; 3]) -> v1::ClusterStatusResponse {
         let mut status = status(3, &[&[1, 2, 3]]);
         for node in &mut status.nodes {
-            (node.commands_version, node.old_clients) = nodes[node.id as usize - 1];
+            node.commands_version = versions[node.id as usize - 1];
         }
         status
     }
 
-    /// Returns the two lines about versions, and the JSON keys that follow those of the status.
-    fn shown(status: &StatusView, cluster_version: u32) -> [String; 3] {
+    /// Returns the line about versions, and the JSON keys that follow those of the status.
+    fn shown(status: &StatusView, cluster_version: u32) -> [String; 2] {
         let view = VersionedStatusView::new(status, cluster_version);
         let (table, json) = (view.table(), serde_json::to_string(&view).unwrap());
         let status = serde_json::to_string(status).unwrap();
         let added = json.strip_prefix(status.strip_suffix('}').unwrap()).unwrap();
-        [table.lines().nth(1).unwrap(), table.lines().nth(2).unwrap(), added].map(str::to_owned)
+        [table.lines().nth(1).unwrap(), added].map(str::to_owned)
     }
 
     #[test]
     fn pending_upgrade_is_shown_and_healthy() {
-        let status = view(cluster([(3, Some(2)), (3, Some(0)), (3, Some(5))]));
+        let status = view(cluster([3, 3, 3]));
         assert!(status.healthy);
         assert_eq!(
             shown(&status, 2),
             [
                 "cluster version 2; all nodes support 3: `quorate cluster upgrade` raises it, which permanently ends \
                  rollback",
-                "old clients: 7",
-                r#","cluster_version":2,"newest_version":3,"upgrade_possible":true,"old_clients":7}"#
+                r#","cluster_version":2,"newest_version":3,"upgrade_possible":true}"#
             ]
         );
         assert_eq!(
             shown(&status, 3),
             [
                 "cluster version 3, the newest that the nodes support",
-                "old clients: 7",
-                r#","cluster_version":3,"newest_version":3,"upgrade_possible":false,"old_clients":7}"#
+                r#","cluster_version":3,"newest_version":3,"upgrade_possible":false}"#
             ]
         );
     }
 
     #[test]
-    fn old_and_unreachable_nodes_block_the_upgrade_and_have_unknown_clients() {
-        let mut status = cluster([(3, Some(2)), (2, None), (3, Some(5))]);
+    fn old_and_unreachable_nodes_block_the_upgrade() {
+        let mut status = cluster([3, 2, 3]);
         assert!(view(status.clone()).healthy);
         kill(&mut status, 3);
         assert_eq!(
             shown(&view(status), 2),
             [
                 "cluster version 2; not ready for version 3: n2, n3",
-                "old clients: unknown on n2, n3; 2 on the other nodes",
-                r#","cluster_version":2,"newest_version":3,"upgrade_possible":false,"old_clients":null}"#
+                r#","cluster_version":2,"newest_version":3,"upgrade_possible":false}"#
             ]
         );
-        let [_, old_clients, _] = shown(&view(cluster([(2, None), (3, None), (3, None)])), 2);
-        assert_eq!(old_clients, "old clients: unknown");
     }
 
     #[test]

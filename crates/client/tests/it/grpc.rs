@@ -88,10 +88,6 @@ impl v1::checks_server::Checks for Node {
         self.fake.report(&fake::address(self.id), request.into_inner()).await.unwrap();
         Ok(Response::new(v1::FalsePositiveReported::default()))
     }
-
-    async fn check(&self, _: Request<v1::CheckRequest>) -> Result<Response<v1::CheckResponse>, Status> {
-        Err(Status::unimplemented("not used by this client"))
-    }
 }
 
 impl Node {

@@ -109,7 +109,9 @@ fn encoded_values(policy: &PolicyDef) -> BTreeMap<u8, Vec<u8>> {
     let mut values = BTreeMap::<u8, Vec<u8>>::new();
     for field in option_fields() {
         match field.slot {
-            Slot::Flag(flag) if (flag.get)(policy) != (flag.get)(&DEFAULTS) => drop(values.insert(field.number, vec![])),
+            Slot::Flag(flag) if (flag.get)(policy) != (flag.get)(&DEFAULTS) => {
+                drop(values.insert(field.number, vec![]))
+            }
             Slot::Duration(duration) if let Some(duration) = (duration.get)(policy) => {
                 put_int(values.entry(field.number).or_default(), duration.0);
             }

@@ -119,8 +119,12 @@ pub(crate) fn get_def(from: &mut Reader<'_>) -> Result<PolicyDef, DecodeError> {
 
 fn put_algorithm(out: &mut Vec<u8>, algorithm: &AlgorithmDef) {
     let (kind, max, duration, units) = match *algorithm {
-        AlgorithmDef::FixedWindow { limit, window } | AlgorithmDef::FirstUseWindow { limit, window } | AlgorithmDef::CalendarWindow { limit, nominal_window: window, .. } => (0, limit, window, None),
-        AlgorithmDef::SlidingLog { limit, window } | AlgorithmDef::Concurrency { limit, ttl: window } => (1, limit, window, None),
+        AlgorithmDef::FixedWindow { limit, window }
+        | AlgorithmDef::FirstUseWindow { limit, window }
+        | AlgorithmDef::CalendarWindow { limit, nominal_window: window, .. } => (0, limit, window, None),
+        AlgorithmDef::SlidingLog { limit, window } | AlgorithmDef::Concurrency { limit, ttl: window } => {
+            (1, limit, window, None)
+        }
         AlgorithmDef::SlidingCounter { limit, window } => (2, limit, window, None),
         AlgorithmDef::TokenBucket { capacity, refill } => (3, capacity, refill.period, Some(refill.units)),
         AlgorithmDef::LeakyBucket { queue, rate } => (4, queue, rate.period, Some(rate.units)),

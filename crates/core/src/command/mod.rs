@@ -9,8 +9,8 @@ mod shard_command;
 
 use smallvec::SmallVec;
 
-pub use self::check::{CheckCommand, CheckKind, LimitOptions};
 pub(crate) use self::check::any_check;
+pub use self::check::{CheckCommand, CheckKind, LimitOptions};
 pub use self::credits::{Credit, CreditChange, Credited, Expiry};
 pub(crate) use self::idempotency::follow_up_id;
 pub use self::idempotency::{AttemptStep, IdempotencyKey, Idempotent, RecordClass, RecordOptions, Retention};

@@ -329,7 +329,9 @@ impl ShardCommand {
     pub fn max_encoded_bytes(&self) -> usize {
         match self {
             Self::Check(check) => 32 + 32 * check.limits.len(),
-            Self::GeneralCheck { check, kind: CheckKind::Reserve(_), options } if options.is_empty() => 32 + 32 * check.limits.len(),
+            Self::GeneralCheck { check, kind: CheckKind::Reserve(_), options } if options.is_empty() => {
+                32 + 32 * check.limits.len()
+            }
             Self::Refund { charges, .. } => 48 + 56 * charges.len(),
             Self::Settle { charges, .. } => 64 + 64 * charges.len(),
             _ if self.min_version() == ShardVersion::FIRST => 48,

@@ -75,7 +75,9 @@ impl PolicyChange {
 
     /// Like [`result`](Self::result), but without any options.
     pub(crate) fn basic_result(&self, base: &PolicyDefs) -> Option<PolicyDefs> {
-        let Some(after) = self.after else { return Some(PolicyDefs::in_stored_order(self.version, self.basics.clone())) };
+        let Some(after) = self.after else {
+            return Some(PolicyDefs::in_stored_order(self.version, self.basics.clone()));
+        };
         if after != base.version() {
             return None;
         }

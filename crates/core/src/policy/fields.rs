@@ -132,11 +132,7 @@ pub(super) fn unknown(what: &str, name: &str, known: &[&str], suggestion: Option
 
 impl<'a> Reader<'a> {
     /// Creates a reader for the fields of a `noun`. Fails if there are too many.
-    pub(super) fn new(
-        noun: &str,
-        fields: &'a [Field<'a>],
-        literals: &'a [&'a str],
-    ) -> Result<Self, Vec<Mistake>> {
+    pub(super) fn new(noun: &str, fields: &'a [Field<'a>], literals: &'a [&'a str]) -> Result<Self, Vec<Mistake>> {
         if fields.len() > POLICY_FIELDS {
             let message = format!("the {noun} has {} fields; the maximum is {POLICY_FIELDS}", fields.len());
             return Err(vec![Mistake { field: None, missing: false, message }]);

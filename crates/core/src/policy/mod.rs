@@ -29,8 +29,8 @@ mod write;
 
 pub use algorithm::AlgorithmDef;
 pub use calendar::{Anchor, Calendar, InvalidAnchor, Period};
-pub use compatibility::page::combinations_page;
 pub use change::PolicyChange;
+pub use compatibility::page::combinations_page;
 pub use def::PolicyDef;
 pub use modes::{Mode, OnFull, OnUnavailable};
 pub use overrides::Override;

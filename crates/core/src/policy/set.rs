@@ -84,7 +84,6 @@ impl PolicyDefs {
             && self.policies.is_sorted_by(|a, b| a.id < b.id)
             && self.iter().all(|policy| policy.validate_up_to(caps::EXACT_UNITS).is_ok())
     }
-
 }
 
 impl<'a> IntoIterator for &'a PolicyDefs {

@@ -25,7 +25,13 @@ fn set(version: u64, ids: impl Iterator<Item = u32>) -> PolicyDefs {
 /// Returns an amendment from version 1 to 2, which need not be the difference of two valid sets.
 fn amend(removed: Vec<PolicyId>, policies: &[PolicyDef]) -> ShardCommand {
     let (after, version) = (Some(PolicyVersion(1)), PolicyVersion(2));
-    ShardCommand::ChangePolicies(PolicyChange { after, version, removed, basics: policies.to_vec(), options: Vec::new() })
+    ShardCommand::ChangePolicies(PolicyChange {
+        after,
+        version,
+        removed,
+        basics: policies.to_vec(),
+        options: Vec::new(),
+    })
 }
 
 fn encoded(command: ShardCommand) -> Vec<u8> {

@@ -9,10 +9,10 @@ use std::sync::OnceLock;
 use super::Shard;
 use super::idempotency::Pool;
 use super::keys::shares::Budget;
-use crate::shard::inspect::Inspection;
 use crate::command::{Bounds, Resize};
 use crate::digest::{Hash, Part};
 use crate::ids::Position;
+use crate::shard::inspect::Inspection;
 use crate::table::Key;
 
 /// The number of keys from which a shard estimates whether one `{tag}` fills it.
@@ -96,7 +96,11 @@ impl Shard {
         }
         let [keys, log_bytes, key_bytes, handle_bytes] = Budget::ALL.map(|budget| {
             // After the first resize, any excess comes from the operators' reserve. Raising the bound would renew that.
-            resize.bounds[budget as usize].max(if resize.generation == 0 { self.inspect().budget(budget).held } else { 0 })
+            resize.bounds[budget as usize].max(if resize.generation == 0 {
+                self.inspect().budget(budget).held
+            } else {
+                0
+            })
         });
         self.keys.bounds = Bounds { keys, log_bytes, ..self.keys.bounds };
         self.keys.resized = Some(Resized { generation: resize.generation + 1, key_bytes, handle_bytes });
@@ -118,8 +122,12 @@ impl Inspection<'_> {
                 let (held, _) = self.shard.keys.table_use(budget);
                 (held, self.shard.foreign_part(held))
             }
-            Budget::IdempotencyKeys => (self.idempotency_usage().key_bytes, self.shard.records.shared_bytes(Pool::Keys) / 2),
-            Budget::Handles => (self.idempotency_usage().handle_bytes, self.shard.records.shared_bytes(Pool::Handles) / 2),
+            Budget::IdempotencyKeys => {
+                (self.idempotency_usage().key_bytes, self.shard.records.shared_bytes(Pool::Keys) / 2)
+            }
+            Budget::Handles => {
+                (self.idempotency_usage().handle_bytes, self.shard.records.shared_bytes(Pool::Handles) / 2)
+            }
         };
         BudgetStatus { held, bound: self.shard.bound(budget), foreign: foreign.min(held) }
     }

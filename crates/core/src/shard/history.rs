@@ -164,8 +164,7 @@ impl PolicyHistory {
             return false;
         }
         let affects_keys = self.has_keys();
-        let gains_plans =
-            version.rules().kept_boundaries && !self.is_planned(before) && !after.plans.is_empty();
+        let gains_plans = version.rules().kept_boundaries && !self.is_planned(before) && !after.plans.is_empty();
         let planned_since = gains_plans.then_some(position).or(self.plans.planned_since);
         self.end_generation((before, after), t, NO_FORFEIT, version);
         self.default = DefaultState::new(self.default.at(t).clone().migrate(old, new, t), new);
@@ -254,15 +253,8 @@ impl PolicyHistory {
         let PolicyDef { algorithm, block_for, record_usage, final_after, credits, keep_usage, plans, .. } =
             policy.clone();
         let description = String::new();
-        let policy = PolicyDef {
-            algorithm,
-            block_for,
-            record_usage,
-            final_after,
-            plans,
-            description,
-            ..policy.basic()
-        };
+        let policy =
+            PolicyDef { algorithm, block_for, record_usage, final_after, plans, description, ..policy.basic() };
         let fraction = self.carried_fraction(version).copied().unwrap_or_default();
         let past = PastGeneration { policy, until: t, forfeited, fraction, keys: 0 };
         // If the policy has no keys, nothing needs migrating, so the generation advances without a past record.

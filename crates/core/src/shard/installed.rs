@@ -297,8 +297,7 @@ impl InstalledPolicies {
         t: Stamp,
     ) -> Option<Stamp> {
         let is_bucket = matches!(self.policy(at).algorithm, AlgorithmDef::TokenBucket { .. });
-        if !self.version.rules().lowered_capacities || !is_bucket || !self.keeps_algorithm_since(at, generation)
-        {
+        if !self.version.rules().lowered_capacities || !is_bucket || !self.keeps_algorithm_since(at, generation) {
             return None;
         }
         let policies = self.histories[at].since(generation).map(|past| &past.policy).chain([self.policy(at)]);

@@ -25,12 +25,12 @@ use std::sync;
 use super::Shard;
 use super::keys::sweep::Sweep;
 use super::session::Sessions;
-use crate::shard::inspect::Inspection;
 use crate::answer::Answer;
 use crate::command::{Bounds, ShardCommand};
 use crate::digest::Hash;
 use crate::ids::{Index, ShardId};
 use crate::ring::HashRange;
+use crate::shard::inspect::Inspection;
 use crate::units::Stamp;
 use crate::version::ShardVersion;
 
@@ -167,7 +167,13 @@ impl Shard {
 impl Inspection<'_> {
     /// Returns the shard that this one was split from, or `None` if it is as old as its cluster.
     pub fn parent(self) -> Option<ShardId> {
-        self.shard.lineage.ancestors.iter().rev().map(|ancestor| ancestor.shard).find(|shard| *shard != self.shard.shard)
+        self.shard
+            .lineage
+            .ancestors
+            .iter()
+            .rev()
+            .map(|ancestor| ancestor.shard)
+            .find(|shard| *shard != self.shard.shard)
     }
 
     /// Returns whether the sweep has yet to drop keys that a split has given to another shard. They count in

@@ -144,7 +144,11 @@ impl Customer {
     }
 
     fn credits(&self, i: usize) -> KeyCredits {
-        self.subject.shard().billing().key_credits(Stamp(self.now), self.policies[i].id, fingerprint(i, 0), &key_text(0)).unwrap()
+        self.subject
+            .shard()
+            .billing()
+            .key_credits(Stamp(self.now), self.policies[i].id, fingerprint(i, 0), &key_text(0))
+            .unwrap()
     }
 
     fn export(&mut self) {

@@ -145,7 +145,8 @@ fn split_moves_lots_and_what_can_return_to_them() {
     let parent = fixture.continue_in_child();
     let listed = |shard: &Shard| -> Vec<(String, i64)> {
         shard
-            .billing().balances(Stamp(0), POLICY, Cursor::default(), 9)
+            .billing()
+            .balances(Stamp(0), POLICY, Cursor::default(), 9)
             .items
             .into_iter()
             .map(|it| (it.key, it.balance))

@@ -18,7 +18,9 @@ fn returns_allowance(command: &ShardCommand) -> bool {
 
 fn limits(command: &ShardCommand) -> u64 {
     match command {
-        ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. } => check.limits.len() as u64,
+        ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. } => {
+            check.limits.len() as u64
+        }
         _ => 1,
     }
 }
@@ -39,7 +41,9 @@ fn run(seed: u64, keys: u64) -> (u64, u64) {
         let early: Vec<Option<Decision>> = commands()
             .take_while(|(_, command)| !returns_allowance(command))
             .map(|(frame, command)| match command {
-                ShardCommand::Check(check) => shard.deny_from_state(stamp, frame, quorate_core::CheckCommand::plain(check), pending),
+                ShardCommand::Check(check) => {
+                    shard.deny_from_state(stamp, frame, quorate_core::CheckCommand::plain(check), pending)
+                }
                 _ => None,
             })
             .collect();
@@ -95,7 +99,8 @@ fn apply(shard: &mut Shard, index: u64, frame: Option<FrameId>, commands: Vec<(u
 #[test]
 fn denial_from_state_lasts_until_the_allowance_returns() {
     let (mut shard, check) = one_second();
-    let at = |stamp, shard: &Shard| shard.deny_from_state(Stamp(stamp), None, quorate_core::CheckCommand::plain(&check), 0);
+    let at =
+        |stamp, shard: &Shard| shard.deny_from_state(Stamp(stamp), None, quorate_core::CheckCommand::plain(&check), 0);
     assert_eq!(at(5_000_000, &shard), None);
     apply(&mut shard, 2, None, vec![(0, ShardCommand::Check(check.clone()))]);
     let denial = at(5_400_000, &shard).unwrap();
@@ -105,7 +110,10 @@ fn denial_from_state_lasts_until_the_allowance_returns() {
     // A stamp earlier than the shard's time is treated as the shard's time.
     assert_eq!(at(0, &shard).unwrap().retry_after, Some(Micros(1_000_000)));
     let peek = Check { peek: true, ..check.clone() };
-    assert_eq!(shard.deny_from_state(Stamp(5_400_000), None, quorate_core::CheckCommand::plain(&peek), 0), Some(denial));
+    assert_eq!(
+        shard.deny_from_state(Stamp(5_400_000), None, quorate_core::CheckCommand::plain(&peek), 0),
+        Some(denial)
+    );
 }
 
 #[test]
@@ -117,7 +125,9 @@ fn retried_or_invalid_frames_are_not_denied_from_state() {
         lowest_unanswered: Sequence(lowest),
     };
     apply(&mut shard, 2, Some(frame(1, 1)), vec![(0, ShardCommand::Check(check.clone()))]);
-    let denied_early = |frame, stamp| shard.deny_from_state(Stamp(stamp), Some(frame), quorate_core::CheckCommand::plain(&check), 0).is_some();
+    let denied_early = |frame, stamp| {
+        shard.deny_from_state(Stamp(stamp), Some(frame), quorate_core::CheckCommand::plain(&check), 0).is_some()
+    };
     assert!(denied_early(frame(2, 1), 5_000_000));
     assert!(!denied_early(frame(1, 1), 5_000_000), "a retried frame may already have been granted");
     assert!(!denied_early(frame(2, 3), 5_000_000), "the frame is below its own lowest unanswered sequence number");
@@ -132,7 +142,9 @@ fn session_halfway_to_its_idle_timeout_must_use_the_log() {
     check.limits[0].cost = Cost::new(2).unwrap();
     let frame = FrameId { session: SessionId(1), sequence: Sequence(1), lowest_unanswered: Sequence(1) };
     let half = 5_000_000 + caps::SESSION_IDLE.0 / 2;
-    assert!(shard.deny_from_state(Stamp(half - 1), Some(frame), quorate_core::CheckCommand::plain(&check), 0).is_some());
+    assert!(
+        shard.deny_from_state(Stamp(half - 1), Some(frame), quorate_core::CheckCommand::plain(&check), 0).is_some()
+    );
     assert!(shard.deny_from_state(Stamp(half), Some(frame), quorate_core::CheckCommand::plain(&check), 0).is_none());
 }
 

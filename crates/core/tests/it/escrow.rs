@@ -231,7 +231,9 @@ fn lost_grants_stay_unrefundable_after_many_forfeits() {
 fn forfeit_stores_no_keys_and_denies_from_the_default_state() {
     let mut fixture = Fixture::new(WINDOW, 3);
     fixture.forfeit(1);
-    let denies = |cost| fixture.shard.deny_from_state(Stamp(1), None, quorate_core::CheckCommand::plain(&check(1, cost)), 0).is_some();
+    let denies = |cost| {
+        fixture.shard.deny_from_state(Stamp(1), None, quorate_core::CheckCommand::plain(&check(1, cost)), 0).is_some()
+    };
     assert_eq!((denies(7), denies(8)), (false, true));
     fixture.run(ShardCommand::Check(check(1, 8)));
     assert_eq!(fixture.shard.keys(), 0);

@@ -105,7 +105,10 @@ fn backlog_of_expired_records_takes_no_capacity_and_ticks_free_it() {
     assert_eq!(fixture.operate(ShardCommand::claim(token(0, 1, Retention::Key))), Answer::Done);
     fixture.now = 2 * TTL;
     fixture.run(ShardCommand::Tick);
-    assert_eq!((fixture.shard.inspect().idempotency_usage(), fixture.shard.expires_at()), (IdempotencyUsage::default(), None));
+    assert_eq!(
+        (fixture.shard.inspect().idempotency_usage(), fixture.shard.expires_at()),
+        (IdempotencyUsage::default(), None)
+    );
 }
 
 #[test]
@@ -214,7 +217,11 @@ fn random_operation(random: &mut Random, now: i64, receipt: Receipt) -> ShardCom
         2 => ShardCommand::reserve(check, ttl),
         3 => refund(receipt, cost),
         4 => settle(receipt, cost, random.up_to(6)),
-        5 => ShardCommand::from_check(check, quorate_core::CheckKind::Reserve(ttl), &[quorate_core::LimitOptions { limit: Some(12), ..Default::default() }]),
+        5 => ShardCommand::from_check(
+            check,
+            quorate_core::CheckKind::Reserve(ttl),
+            &[quorate_core::LimitOptions { limit: Some(12), ..Default::default() }],
+        ),
         6 => ShardCommand::Adjust { policy: POLICY, key: key(1), units: cost as i64 - 2, window: None },
         _ => ShardCommand::Renew { receipt: receipt.position(), charges: vec![charge(1, 1)] },
     };

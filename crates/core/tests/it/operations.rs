@@ -5,7 +5,11 @@ use quorate_core::*;
 use crate::fixture::*;
 
 fn with_limit(cost: u64, limit: u64) -> ShardCommand {
-    ShardCommand::from_check(check(1, cost), quorate_core::CheckKind::Check, &[quorate_core::LimitOptions { limit: Some(limit), ..Default::default() }])
+    ShardCommand::from_check(
+        check(1, cost),
+        quorate_core::CheckKind::Check,
+        &[quorate_core::LimitOptions { limit: Some(limit), ..Default::default() }],
+    )
 }
 
 #[test]

@@ -94,7 +94,8 @@ fn only_the_denial_that_starts_a_block_needs_the_log() {
     let mut fixture = blocking(WINDOW);
     fixture.take(1, 10);
     let is_unlogged = |fixture: &mut Fixture| {
-        let from_state = fixture.shard.deny_from_state(Stamp(0), None, quorate_core::CheckCommand::plain(&check(1, 1)), 0).is_some();
+        let from_state =
+            fixture.shard.deny_from_state(Stamp(0), None, quorate_core::CheckCommand::plain(&check(1, 1)), 0).is_some();
         fixture.apply(ShardEntry::OpenEscrow { stamp: Stamp(0) });
         let group = &mut CommandList::of([ShardCommand::Check(check(1, 1))]);
         let decision = Lookahead::default().decide(&fixture.shard, 1, Stamp(0), group, true);

@@ -14,7 +14,8 @@ fn remove(number: u64) -> ShardCommand {
 fn listed(shard: &Shard, now: i64) -> Vec<String> {
     let (mut keys, mut next) = (Vec::new(), Some(Cursor::default()));
     while let Some(cursor) = next {
-        let page = shard.inspect().overrides(Stamp(now), Some(POLICY), Cursor::from_bytes(&cursor.to_bytes()).unwrap(), 7);
+        let page =
+            shard.inspect().overrides(Stamp(now), Some(POLICY), Cursor::from_bytes(&cursor.to_bytes()).unwrap(), 7);
         assert!(page.overrides.len() <= 7);
         keys.extend(page.overrides.iter().map(|(_, value)| value.key.clone()));
         next = page.next;
@@ -36,7 +37,11 @@ fn override_ends_at_its_microsecond_and_is_then_swept() {
         assert!(fixture.shard.expires_at() <= Some(Stamp(SECOND)));
         fixture.now = DAY;
         fixture.sweep();
-        assert_eq!((fixture.shard.usage(), fixture.shard.inspect().override_count()), (Usage::default(), 0), "{policy}");
+        assert_eq!(
+            (fixture.shard.usage(), fixture.shard.inspect().override_count()),
+            (Usage::default(), 0),
+            "{policy}"
+        );
     }
 }
 

@@ -55,7 +55,11 @@ pub(crate) fn join(fixture: &mut Fixture, key: usize, plan: &str) -> Answer {
 }
 
 pub(crate) fn usage(fixture: &Fixture, key: usize) -> Vec<WindowUsage> {
-    fixture.shard.billing().key_usage(Stamp(fixture.now), POLICY, fingerprint(0, key), key_text(key).as_bytes()).unwrap()
+    fixture
+        .shard
+        .billing()
+        .key_usage(Stamp(fixture.now), POLICY, fingerprint(0, key), key_text(key).as_bytes())
+        .unwrap()
 }
 
 /// Returns the day of the start, the plan, the total and the limit of each of a key's windows.
@@ -218,11 +222,13 @@ fn listings_name_each_key_once_across_a_split() {
     let split = ShardEntry::Split { stamp: Stamp(0), child: ShardId(2), at: 1 << 63 };
     fixture.shard.apply_log_entry(Term(1), Index(fixture.index + 1), &split, true).unwrap();
     let halves = [fixture.shard.take_child().unwrap(), fixture.shard];
-    let rest = halves.iter().flat_map(|half| half.billing().recorded_usage(Stamp(0), POLICY, first.next.unwrap(), KEYS).items);
+    let rest =
+        halves.iter().flat_map(|half| half.billing().recorded_usage(Stamp(0), POLICY, first.next.unwrap(), KEYS).items);
     let rows: Vec<_> = first.items.iter().cloned().chain(rest).collect();
     assert!(rows.iter().all(|row| (row.used, row.limit) == (50, Some(100))));
     assert_eq!((rows.len(), BTreeSet::from_iter(rows.iter().map(|row| &row.key)).len()), (KEYS, KEYS));
-    let members = halves.each_ref().map(|half| half.billing().assignments(Some("pro"), Cursor::default(), KEYS).items.len());
+    let members =
+        halves.each_ref().map(|half| half.billing().assignments(Some("pro"), Cursor::default(), KEYS).items.len());
     assert!(members[0] > 0 && members[1] > 0 && members[0] + members[1] == KEYS, "{members:?}");
 }
 

@@ -266,11 +266,9 @@ fn sweep_drops_foreign_keys_and_the_counts_add_up() {
 fn sweep_of_a_large_shard_has_a_bounded_pace_from_version_6_on() {
     const KEYS: u64 = 40_000;
     // An entry of one command earns three visits, besides those for its time.
-    for (version, policy, visits) in [
-        (ShardVersion::V5, DAILY, KEYS),
-        (ShardVersion::NEWEST, DAILY, 25_003),
-        (ShardVersion::NEWEST, PERMITS, 5_003),
-    ] {
+    for (version, policy, visits) in
+        [(ShardVersion::V5, DAILY, KEYS), (ShardVersion::NEWEST, DAILY, 25_003), (ShardVersion::NEWEST, PERMITS, 5_003)]
+    {
         let mut parent = Fixture::at(version, &[policy]);
         for first in (AT..AT + KEYS).step_by(1_000) {
             assert_eq!(granted(&mut parent, POLICY, first..first + 1_000).len(), 1_000);
@@ -335,7 +333,10 @@ fn replica_restored_during_the_sweep_equals_one_that_replayed_the_log() {
             (was_partly_swept, restored.shard.keys(), restored.shard.inspect().has_foreign_keys()),
             (true, own_keys, false)
         );
-        assert_eq!((restored.shard.arc(), restored.shard.inspect().parent()), (replayed.shard.arc(), replayed.shard.inspect().parent()));
+        assert_eq!(
+            (restored.shard.arc(), restored.shard.inspect().parent()),
+            (replayed.shard.arc(), replayed.shard.inspect().parent())
+        );
     }
 }
 

@@ -53,7 +53,14 @@ pub(crate) fn rows(fixture: &Fixture) -> Vec<String> {
         };
         format!("{}-{} {} {}{stage}", it.start.0 / HOUR, it.end.0 / HOUR, it.plan.as_deref().unwrap_or("-"), it.used)
     };
-    fixture.shard.billing().recorded_usage(Stamp(fixture.now), POLICY, Cursor::default(), 9).items.into_iter().map(text).collect()
+    fixture
+        .shard
+        .billing()
+        .recorded_usage(Stamp(fixture.now), POLICY, Cursor::default(), 9)
+        .items
+        .into_iter()
+        .map(text)
+        .collect()
 }
 
 #[test]
@@ -162,8 +169,7 @@ fn key_with_a_scheduled_change_gets_no_early_grant_and_no_lease() {
         change(&mut fixture, to_plan(key, "free", 0).with_at(Stamp(HOUR)));
     }
     change(&mut fixture, PlanChange::unschedule(key_text(1)));
-    let [scheduled, other] =
-        [0, 1].map(|key| fixture.operate(ShardCommand::lease(check(key, 5), Micros(SECOND))));
+    let [scheduled, other] = [0, 1].map(|key| fixture.operate(ShardCommand::lease(check(key, 5), Micros(SECOND))));
     assert_eq!((scheduled, decision(other).allowed), (invalid(reasons::LEASE_OVERRIDDEN), true));
 
     fixture.apply(ShardEntry::OpenEscrow { stamp: Stamp(0) });

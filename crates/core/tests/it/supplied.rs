@@ -10,7 +10,11 @@ const FIRST_USE: &str =
 const ESCROWED: &str = "algorithm = 'fixed_window', limit = 10, window = '1m', caller_limit = true, escrow = '2%'";
 
 fn with_limit(cost: u64, limit: u64) -> ShardCommand {
-    ShardCommand::from_check(check(1, cost), quorate_core::CheckKind::Check, &[quorate_core::LimitOptions { limit: Some(limit), ..Default::default() }])
+    ShardCommand::from_check(
+        check(1, cost),
+        quorate_core::CheckKind::Check,
+        &[quorate_core::LimitOptions { limit: Some(limit), ..Default::default() }],
+    )
 }
 
 fn with_window(window: i64) -> ShardCommand {

@@ -103,7 +103,8 @@ fn first_anchor_ends_only_the_windows_that_it_moves_and_that_the_plan_names() {
         charge(&mut fixture, 0, 7);
         fixture.operate(ShardCommand::Adjust { policy: limits[1].0, key: limits[1].1, units: 7, window: None });
         sync(&mut fixture, on(plan).with_anchor(anchor(hour)));
-        let remaining = limits.map(|(policy, key)| fixture.shard.inspect().key_status(Stamp(0), policy, key).unwrap().remaining);
+        let remaining =
+            limits.map(|(policy, key)| fixture.shard.inspect().key_status(Stamp(0), policy, key).unwrap().remaining);
         assert_eq!(remaining, expected, "{plan} {hour}");
     }
 }
@@ -222,7 +223,11 @@ fn events_warn_of_an_equal_as_of_and_of_unscheduling_too_late() {
             for (now, event, as_of, warning) in events {
                 fixture.now = now;
                 let command = plan_command(event.with_as_of(Stamp(as_of))).with_patterns(&patterns);
-                assert_eq!(fixture.shard.billing().preview_with_warning(Stamp(now), &command).1, warning, "{command:?}");
+                assert_eq!(
+                    fixture.shard.billing().preview_with_warning(Stamp(now), &command).1,
+                    warning,
+                    "{command:?}"
+                );
                 fixture.operate(command.into());
                 disturb(fixture);
             }

@@ -173,8 +173,7 @@ impl Billing {
     fn check(&mut self) {
         let (cost, is_reservation) = (self.random.up_to(8), self.random.one_in(2));
         let check = check(0, cost);
-        let command =
-            if is_reservation { ShardCommand::reserve(check, TTL) } else { ShardCommand::Check(check) };
+        let command = if is_reservation { ShardCommand::reserve(check, TTL) } else { ShardCommand::Check(check) };
         let (receipt, decision) = self.run_named(command);
         let charge = self.meter.check(receipt.index.0, cost, is_reservation.then_some((self.now + TTL.0).into()));
         assert_eq!(decision.allowed, charge.is_some());
@@ -270,7 +269,10 @@ impl Billing {
 
         assert_eq!(Vec::from_iter(rows.iter().map(total)), self.meter.totals());
         assert_eq!(shard.inspect().key_status(t, POLICY, key).unwrap().used.map(u128::from), self.meter.key().used());
-        assert_eq!(shard.billing().subscription(t, &plan_command(PlanChange::unassign(key_text(0)))), self.subscriber.0);
+        assert_eq!(
+            shard.billing().subscription(t, &plan_command(PlanChange::unassign(key_text(0)))),
+            self.subscriber.0
+        );
         assert_eq!(shard.verify(), Ok(()));
     }
 }

@@ -128,8 +128,8 @@ impl Contents {
                             shard.id()
                         )));
                     }
-                    (arc, version, parent) = (Some(shard.arc()), Some(shard.version()), shard.parent());
-                    has_spent_handles = shard.idempotency_usage().handles > 0;
+                    (arc, version, parent) = (Some(shard.arc()), Some(shard.version()), shard.inspect().parent());
+                    has_spent_handles = shard.inspect().idempotency_usage().handles > 0;
                     lag = shard.time_lag();
                     installed.entry(shard.policy_defs().version()).or_insert_with(|| shard.policy_defs().clone());
                 }

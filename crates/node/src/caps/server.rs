@@ -23,7 +23,7 @@ pub const CALL_BYTES: usize = 16 << 10;
 /// the peer reads them.
 pub const PEER_CALL_BYTES: usize = CALL_BYTES + (LINK_MESSAGES + 1) * SNAPSHOT_BLOCK_BYTES;
 /// Memory that the result for one limit uses until the client reads it.
-pub const ANSWER_BYTES: usize = size_of::<quorate_core::PlaceAnswer>();
+pub const ANSWER_BYTES: usize = size_of::<quorate_core::CommandResult>();
 /// Maximum number of concurrent HTTP/2 streams (open calls) per connection.
 pub const STREAMS_PER_CONNECTION: u32 = 256;
 /// HTTP/2 flow-control window of one stream.

@@ -4,7 +4,6 @@
 //! Part names are an on-disk format and must not change. The `head` part records how many parts of each kind exist, so
 //! that a missing part is detected.
 
-
 use std::collections::BTreeMap;
 use std::sync;
 

@@ -3,7 +3,6 @@
 //! The computation is pure, so every node gets the same result. Policy IDs are assigned here, in request order, and are
 //! never reused.
 
-
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Display;
 
@@ -96,7 +95,8 @@ pub(super) fn next_policies(
 fn validate(put: &PutPolicies) -> Result<Vec<PolicyDef>, ControlRefusal> {
     let (mut names, mut policies) = (BTreeSet::new(), Vec::new());
     for policy in &put.policies {
-        let invalid = |problem: &dyn Display| ControlRefusal::Invalid(format!("policy {}: {problem}", shown(&policy.name)));
+        let invalid =
+            |problem: &dyn Display| ControlRefusal::Invalid(format!("policy {}: {problem}", shown(&policy.name)));
         let def = def_from_wire(policy).map_err(|problem| invalid(&problem))?;
         def.validate().map_err(|problems| invalid(&problems))?;
         policies.push(def);

@@ -320,7 +320,6 @@ fn explain_missing_lock(error: io::Error, root: &Path, lock: &Path) -> io::Error
     io::Error::new(error.kind(), format!("{} {what}; specify a node's data directory", root.display()))
 }
 
-
 #[cfg(test)]
 mod tests {
     use super::*;

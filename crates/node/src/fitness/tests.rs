@@ -178,7 +178,7 @@ async fn both_ends_of_a_broken_link_give_way_to_the_third_node_and_call_through_
     assert_eq!([1, 2].map(|peer| model.nodes[0].detour(NodeId(peer))), [Some(NodeId(2)), None]);
     assert_eq!(model.successors(0, &[0, 1, 2]), [(2, Needed), (1, Equal)]);
     assert_eq!(model.successors(2, &[0, 1, 2]), [(0, Worse), (1, Worse)]);
-    assert!(model.nodes[0].gives_way(None) && model.was_never_unfit(0));
+    assert!(model.nodes[0].gives_way() && model.was_never_unfit(0));
     assert_eq!(model.run(6, |_, _| Some(1)).nodes[0].detour(NodeId(1)), None);
     assert_eq!(model.successors(2, &[0, 1, 2]), [(0, Worse), (1, Worse)], "both ends are on probation");
 }
@@ -257,14 +257,6 @@ async fn successor_of_a_stopping_node_is_fit_and_near_the_callers() {
     model.run(9, |link, _| Some(if link == [0, 2] { 90 } else { 150 }));
     assert_eq!(model.successors(0, &[0, 1, 2]), [(2, Worse), (1, Worse)]);
     assert_eq!(model.successors(2, &[0, 1, 2]), [(0, Preferred), (1, Worse)]);
-}
-
-#[tokio::test]
-async fn distant_node_keeps_its_shards_while_an_old_rebalancer_would_return_them() {
-    let mut model = Model::new(5);
-    model.run(9, first_is_far);
-    model.nodes[0].record_response(NodeId(4), ms(60), None, model.now);
-    assert_eq!([3, 4].map(|leader| model.nodes[0].gives_way(Some(NodeId(leader)))), [true, false]);
 }
 
 #[tokio::test]

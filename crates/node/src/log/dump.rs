@@ -108,8 +108,8 @@ pub fn decode_payload(group: GroupId, entry: Entry) -> Result<Payload, String> {
             )
         }),
         EntryKind::Proposal if group == GroupId::CONTROL => Ok(Payload::Control(payload)),
-        EntryKind::Proposal => ShardEntry::decode(&payload)
-            .map(Payload::Shard)
-            .map_err(|error| format!("entry {id} of {group}: {error}")),
+        EntryKind::Proposal => {
+            ShardEntry::decode(&payload).map(Payload::Shard).map_err(|error| format!("entry {id} of {group}: {error}"))
+        }
     }
 }

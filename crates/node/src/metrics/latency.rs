@@ -2,14 +2,13 @@
 //!
 //! All decisions of a frame have the same latency, so a frame costs one reading of the clock and one short lock.
 
-
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
-use quorate_core::{Answer, CommandList, CommandResult, Micros, PolicyId, PolicyDefs, SessionId, ShardCommand};
+use quorate_core::{Answer, CommandList, CommandResult, Micros, PolicyDefs, PolicyId, SessionId, ShardCommand};
 
 use super::deadlines::{DeadlineWindow, Misses, Outcome};
 use super::per_policy::PerPolicy;

@@ -3,7 +3,6 @@
 //! They have no `shard` label, because policies times shards would be millions of series. Only the principals that are
 //! closest to their share have their own series.
 
-
 use std::cmp::Reverse;
 
 use prometheus_client::metrics::gauge::ConstGauge;

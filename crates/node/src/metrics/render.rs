@@ -1,7 +1,6 @@
 //! Renders a [`Reading`] as OpenMetrics text. Every metric's name and help text is defined here, or in `memory`,
 //! `process` or `security`.
 
-
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

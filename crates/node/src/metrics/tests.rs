@@ -98,7 +98,7 @@ fn render_with_status(status: v1::NodeStatus, tally: ShardMetrics, policies: Pol
     log_syncs.add(Duration::from_millis(3));
     let member = MemberReading {
         status,
-        policies: stored(&policies),
+        policies,
         space: Some(Space { free: 1_000, total: 3_000 }),
         tally: Arc::new(tally),
         log_syncs,
@@ -362,7 +362,7 @@ fn removed_policies_have_no_series_and_their_counters_are_dropped() {
 
 #[test]
 fn decisions_are_timed_once_in_total_and_once_for_each_policy() {
-    let (clock, policies) = (ManualClock::default(), stored(&set(&[("a", Mode::Enforce), ("b", Mode::Enforce)])));
+    let (clock, policies) = (ManualClock::default(), set(&[("a", Mode::Enforce), ("b", Mode::Enforce)]));
     let latency = DecisionLatency::new(Arc::new(clock.clone()));
     let mut both = answer(1);
     if let Answer::Decision(decision) = &mut both.answer {
@@ -372,7 +372,7 @@ fn decisions_are_timed_once_in_total_and_once_for_each_policy() {
     for (us, answers) in
         [(15, vec![both, answer(1), no_decision]), (21, vec![answer(1)]), (11_000_000, vec![answer(3)])]
     {
-        let timer = latency.start(clock.monotonic(), Arc::clone(&policies));
+        let timer = latency.start(clock.monotonic(), policies.clone());
         clock.advance(Micros(us));
         timer.stop(&answers);
     }

@@ -14,7 +14,7 @@ use super::member::{RunningMember, ensure_not_removed};
 use super::replacement::{holder_of, replace};
 use crate::auth::Access;
 use crate::caps;
-use crate::control::{ControlCommand, Standing};
+use crate::control::{ControlCommand, MembershipState};
 use crate::services::JOINING;
 use crate::services::admin::change::commit_command;
 use crate::settings::{is_advertisable, is_zone};
@@ -35,7 +35,7 @@ pub(super) async fn admit(node: &Node, request: v1::JoinRequest, access: &Access
     if request.node_id != 0 {
         let (id, state) = (NodeId(request.node_id), member.state());
         ensure_not_removed(id, &state).map_err(|removed| Status::not_found(removed.to_string()))?;
-        if state.nodes.get(&id).is_some_and(|node| node.standing != Standing::Joining) {
+        if state.nodes.get(&id).is_some_and(|node| node.standing != MembershipState::Joining) {
             // An existing member is asking because it has received no calls for a while. Call it back so that it learns
             // whether it is reachable; the response is irrelevant.
             let _ = member.call(id, Kind::Clock, Bytes::new(), caps::STATUS_TIMEOUT).await;
@@ -47,7 +47,7 @@ pub(super) async fn admit(node: &Node, request: v1::JoinRequest, access: &Access
     if !is_zone(&request.zone) {
         return Err(Status::invalid_argument("the joining node's zone name is invalid"));
     }
-    if member.state().nodes.get(&NodeId(request.node_id)).is_none_or(|node| node.standing == Standing::Joining) {
+    if member.state().nodes.get(&NodeId(request.node_id)).is_none_or(|node| node.standing == MembershipState::Joining) {
         let former =
             holder_of(&request.address, &node.identify().nodes).filter(|_| request.replace && request.node_id == 0);
         let joiner = ensure_reachable(node, &request.address).await?;

@@ -15,10 +15,10 @@ use super::Node;
 use crate::auth::Action;
 use crate::control::placement::repair::{self, Move, Obstacle};
 use crate::control::{ControlCommand, ControlState};
+use crate::memory;
 use crate::mutex::locked;
 use crate::services::Cluster as _;
 use crate::services::admin::members::group_name;
-use crate::memory;
 
 /// The rebalancer's memory of the nodes that are down.
 #[derive(Default)]

@@ -1,6 +1,5 @@
 //! A shard's local replica: the sequencer's [`Proposer`], and the source of the replica's status.
 
-
 use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,8 +9,8 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use quorate_client::task;
 use quorate_core::{
-    Answer, Applied, Bounds, Budget, BudgetStatus, CommandResult, Index, Micros, NodeId, PolicyDefs,
-    Receipt, Shard, ShardId, ShardVersion, Stamp, Term,
+    Answer, Applied, Bounds, Budget, BudgetStatus, CommandResult, Index, Micros, NodeId, PolicyDefs, Receipt, Shard,
+    ShardId, ShardVersion, Stamp, Term,
 };
 use quorate_proto::v1;
 use tokio::sync::watch;
@@ -95,7 +94,7 @@ impl Replica {
         let shard = self.state.lock();
         let own = directives.bounds_for(*shard.bounds());
         // Once a shard has applied an entry, its bounds come from a leader's memory budget.
-        shard.stamp() > Stamp(0) && own.is_some_and(|own| *shard.bounds() != shard.bounds_after_split(own))
+        shard.stamp() > Stamp(0) && own.is_some_and(|own| *shard.bounds() != shard.inspect().bounds_after_split(own))
     }
 
     /// Returns the shard's Raft group.
@@ -106,7 +105,7 @@ impl Replica {
     /// Returns the approximate size of the shard's state, which is also the size of its snapshot.
     pub(super) fn state_bytes(&self) -> u64 {
         let shard = self.state.lock();
-        let (usage, records) = (shard.usage(), shard.idempotency_usage());
+        let (usage, records) = (shard.usage(), shard.inspect().idempotency_usage());
         usage.keys * 48 + usage.log_bytes + usage.session_bytes + records.key_bytes + records.handle_bytes
     }
 
@@ -131,14 +130,14 @@ impl Replica {
     pub(super) fn recently_dropped_totals(&self) -> u64 {
         let is_leader = self.group.leads();
         let shard = self.state.lock();
-        let (count, last_at) = shard.dropped_totals();
+        let (count, last_at) = shard.inspect().dropped_totals();
         if is_leader && shard.stamp() < last_at.saturating_add(caps::DROPPED_TOTALS_ADVICE_TTL) { count } else { 0 }
     }
 
     /// Returns the use of each memory budget.
     pub(super) fn budgets(&self) -> [BudgetStatus; 4] {
         let shard = self.state.lock();
-        Budget::ALL.map(|budget| shard.budget(budget))
+        Budget::ALL.map(|budget| shard.inspect().budget(budget))
     }
 
     /// Returns the replica's status.
@@ -146,8 +145,8 @@ impl Replica {
         let state = self.state.lock();
         let usage = state.usage();
         let budgets = Budget::ALL.map(|budget| {
-            let BudgetStatus { held, bound, foreign } = state.budget(budget);
-            v1::BudgetStatus { held, bound, foreign, evictable: state.evictable(budget), ceiling: 0 }
+            let BudgetStatus { held, bound, foreign } = state.inspect().budget(budget);
+            v1::BudgetStatus { held, bound, foreign, evictable: state.inspect().evictable(budget), ceiling: 0 }
         });
         let [keys_percent, sliding_logs_percent, keys, handles] =
             budgets.map(|budget| percent(budget.held, budget.bound));
@@ -157,11 +156,11 @@ impl Replica {
             sliding_logs_percent,
             idempotency_percent: keys.max(handles),
             budgets: budgets.into(),
-            bounds_generation: state.bounds_generation(),
+            bounds_generation: state.inspect().bounds_generation(),
             evicted: usage.evicted,
-            dropped_totals: state.dropped_totals().0,
+            dropped_totals: state.inspect().dropped_totals().0,
             needs_split: needs_split(&state),
-            overrides: state.override_count(),
+            overrides: state.inspect().override_count(),
             sessions: usage.sessions,
             policy_version: state.policy_defs().version().0,
             stamp_us: state.stamp().0,
@@ -345,9 +344,9 @@ pub(super) fn watch_directives(
 /// Returns whether the shard is close to a fixed limit, although the node's memory would allow more.
 fn needs_split(shard: &Shard) -> bool {
     Budget::ALL.into_iter().any(|budget| {
-        let BudgetStatus { held, bound, .. } = shard.budget(budget);
+        let BudgetStatus { held, bound, .. } = shard.inspect().budget(budget);
         let cap = budget.cap_at(shard.version());
-        bound >= cap && held >= cap / 100 * caps::SPLIT_USAGE_PERCENT && shard.would_gain_from_split(budget)
+        bound >= cap && held >= cap / 100 * caps::SPLIT_USAGE_PERCENT && shard.inspect().would_gain_from_split(budget)
     })
 }
 

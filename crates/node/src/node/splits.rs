@@ -12,7 +12,6 @@ use crate::auth::Action;
 use crate::caps;
 use crate::control::placement::growth;
 use crate::control::{ControlCommand, ControlState};
-use crate::services::Cluster as _;
 use crate::services::admin::change::commit_command;
 use crate::services::admin::members::group_name;
 

@@ -133,12 +133,8 @@ impl Net {
             memory: machine.memory,
             commands_version: machine.version,
         };
-        let config = Config {
-            forming: machine.forming.clone(),
-            auto_split: false,
-            spread_leaders: true,
-            ..settings.into()
-        };
+        let config =
+            Config { forming: machine.forming.clone(), auto_split: false, spread_leaders: true, ..settings.into() };
         let node = Node::start_with_config(config, env, NodeTls::default()).await;
         self.route(&machine.address, node.map_err(|failure| failure.to_string())?);
         Ok(())

@@ -167,7 +167,6 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -169,11 +169,11 @@ impl OwnEntries {
         if self.proposed_bounds == Some(wanted) {
             return None;
         }
-        let bounds = context.shard.read(|shard, _| shard.bounds_after_split(wanted)).unwrap_or(wanted);
+        let bounds = context.shard.read(|shard, _| shard.inspect().bounds_after_split(wanted)).unwrap_or(wanted);
         // An earlier proposal may still be in flight, and would replace the applied bounds.
         let coming = self.proposed_bounds.replace(bounds).unwrap_or_else(|| context.shard.bounds());
         // The bounds of a resized shard's keys change without its leader, which sets only those of the sessions.
-        let is_resized = context.shard.read(|shard, _| shard.bounds_generation() > 0) == Some(true);
+        let is_resized = context.shard.read(|shard, _| shard.inspect().bounds_generation() > 0) == Some(true);
         let coming =
             if is_resized { Bounds { keys: bounds.keys, log_bytes: bounds.log_bytes, ..coming } } else { coming };
         (coming != bounds).then(|| {
@@ -184,11 +184,7 @@ impl OwnEntries {
     }
 
     /// Returns a batch of one of the leader's own commands.
-    pub(super) fn batch<S: Proposer>(
-        &self,
-        context: &mut Context<S>,
-        command: ShardCommand,
-    ) -> (ShardEntry, Contents) {
+    pub(super) fn batch<S: Proposer>(&self, context: &mut Context<S>, command: ShardCommand) -> (ShardEntry, Contents) {
         let group = CommandList::of([command]);
         let mut contents = Contents::default();
         contents.add(&group);

@@ -1,13 +1,9 @@
 //! The sequencer's interface to a shard, which tests implement with a fake.
 
-
 use std::future::Future;
 
 use bytes::Bytes;
-use quorate_core::{
-    Applied, Bounds, CommandResult, Index, PolicyDefs, Shard, ShardId, ShardVersion, Stamp,
-    Term,
-};
+use quorate_core::{Applied, Bounds, CommandResult, Index, PolicyDefs, Shard, ShardId, ShardVersion, Stamp, Term};
 use tokio::sync::watch;
 
 use super::directives::Directives;

@@ -1,6 +1,5 @@
 //! Replies to frames. Every frame gets exactly one.
 
-
 use quorate_core::{CommandResult, NodeId, ShardId};
 use tokio::sync::mpsc;
 

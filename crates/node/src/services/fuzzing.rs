@@ -7,10 +7,7 @@ use quorate_proto::v1;
 use super::node_command::{Record, unpack_correction};
 
 /// Returns the commands that the leader of a shard logs for a forwarded `command`, or `None` if it is malformed.
-pub fn forwarded_commands(
-    command: &v1::NodeCommand,
-    home: Option<u64>,
-) -> Option<Vec<(u32, ShardCommand)>> {
+pub fn forwarded_commands(command: &v1::NodeCommand, home: Option<u64>) -> Option<Vec<(u32, ShardCommand)>> {
     let commands = match &command.command {
         Some(v1::node_command::Command::Frame(frame)) => {
             unpack_commands(frame, |_, _| Ok::<_, ()>(Fingerprint::default())).ok()?

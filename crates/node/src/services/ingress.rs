@@ -3,7 +3,6 @@
 //! The code behind ingress sees no protobuf. The text of keys goes only to key tracking, and to the policies that record
 //! usage. Nothing is logged per frame.
 
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
@@ -11,9 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use quorate_core::{
-    CommandList, Epoch, Fingerprint, Micros, NodeId, PolicyId, RingSecret, ShardId, TableSecret,
-};
+use quorate_core::{CommandList, Epoch, Fingerprint, Micros, NodeId, PolicyId, RingSecret, ShardId, TableSecret};
 use quorate_http::unserved::Unserved;
 use quorate_proto::convert::limits::with_recorded_keys;
 use quorate_proto::convert::{UnpackError, unpack_commands, unpack_head};
@@ -292,7 +289,8 @@ impl Ingress {
                     let text = format!(
                         "the shard has policy set {} but the client uses {}, and the command at position {place} names \
                          a new policy; retry shortly",
-                        policies.version(), head.policy_version
+                        policies.version(),
+                        head.policy_version
                     );
                     error(ErrorCode::PoliciesBehind, text)
                 }
@@ -386,4 +384,3 @@ fn not_leader(shard: ShardId, leader: Option<NodeId>) -> v1::Error {
     };
     v1::Error { leader: leader.map_or(0, |leader| leader.0), ..error(ErrorCode::NotLeader, message) }
 }
-

@@ -6,8 +6,7 @@ use bytes::Bytes;
 use quorate_core::reasons::Reason;
 use quorate_core::{
     Answer, AttemptStep, Charge, CommandResult, Cost, Fingerprint, HashRange, IdempotencyKey, Micros, PolicyId,
-    Receipt, RecordClass, RecordOptions, Refusal, Retention, Shard, ShardCommand, ShardId, Stamp,
-    reasons,
+    Receipt, RecordClass, RecordOptions, Refusal, Retention, Shard, ShardCommand, Stamp, reasons,
 };
 use quorate_proto::convert::limits::{self, tightest};
 use quorate_proto::convert::{mark_from_wire, pack_answers, receipt_from_wire};
@@ -19,7 +18,7 @@ use quorate_proto::v1::record_options::{Attempt, Class};
 use quorate_proto::v1::{self, ErrorCode};
 
 use super::forward::errors::DIVIDED;
-use super::ingress::{error};
+use super::ingress::error;
 use super::limits::refund_digest;
 
 /// Commands, each with its position in its frame.
@@ -134,19 +133,19 @@ fn options_from_wire(
     (options.home, options.layout) = (home, wire.layout);
     options.transient = wire.transient || has_no_key;
     options.reserve = wire.reserve_us.map(|us| Micros(us.clamp(0, quorate_core::caps::SPAN_MAX_US)));
-        (options.skips_denial, options.provisional) = (wire.skips_denial, wire.provisional);
-        options.is_rollback = wire.is_rollback;
-        options.class = match wire.class() {
-            Class::Grant => RecordClass::Grant,
-            Class::Denial => RecordClass::Denial,
-            Class::Release => RecordClass::Release,
-        };
-        options.attempt = wire.attempt.map(|attempt| match attempt {
-            Attempt::Holds(number) => AttemptStep::Hold(number),
-            Attempt::HoldsOrMovesOn(number) => AttemptStep::HoldOrMoveOn(number),
-            Attempt::GivesUp(number) => AttemptStep::GiveUp(number),
-            Attempt::SupersedesUs(us) => AttemptStep::Supersede(Stamp(us)),
-        });
+    (options.skips_denial, options.provisional) = (wire.skips_denial, wire.provisional);
+    options.is_rollback = wire.is_rollback;
+    options.class = match wire.class() {
+        Class::Grant => RecordClass::Grant,
+        Class::Denial => RecordClass::Denial,
+        Class::Release => RecordClass::Release,
+    };
+    options.attempt = wire.attempt.map(|attempt| match attempt {
+        Attempt::Holds(number) => AttemptStep::Hold(number),
+        Attempt::HoldsOrMovesOn(number) => AttemptStep::HoldOrMoveOn(number),
+        Attempt::GivesUp(number) => AttemptStep::GiveUp(number),
+        Attempt::SupersedesUs(us) => AttemptStep::Supersede(Stamp(us)),
+    });
     if let Some(receipt) = &wire.follows {
         options.follow(&receipt_from_wire(Some(receipt)).map_err(|_| malformed("receipt"))?);
     }
@@ -164,7 +163,7 @@ fn lost_permits(shard: &Shard, result: &CommandResult, permits: &[v1::HashedChar
         let key = Fingerprint { ring: permit.ring_hash, table: permit.table_hash };
         let answer = decision.limits.iter().find(|answer| u32::from(answer.ordinal) == permit.index);
         answer.filter(|answer| answer.charged && !answer.shadow).is_some_and(|answer| {
-            shard.permit_counts(shard.stamp(), result.receipt.position(), answer.policy, key) != Some(true)
+            shard.inspect().permit_counts(shard.stamp(), result.receipt.position(), answer.policy, key) != Some(true)
         })
     };
     permits.iter().filter(is_lost).map(|permit| permit.index).collect()
@@ -183,8 +182,9 @@ fn has_other_permits(shard: &Shard, result: &CommandResult, permits: &[v1::Hashe
 /// Returns the indexes of the charges of `grant` whose permits do not count in `shard` at `now`.
 pub(super) fn lost_permits_of(shard: &Shard, now: Stamp, grant: &v1::Grant) -> Result<Vec<u32>, v1::Error> {
     let (receipt, charges) = unpack_grant(grant)?;
-    let is_lost =
-        |charge: &Charge| shard.permit_counts(now, receipt.position(), charge.policy, charge.key) != Some(true);
+    let is_lost = |charge: &Charge| {
+        shard.inspect().permit_counts(now, receipt.position(), charge.policy, charge.key) != Some(true)
+    };
     Ok(grant.charges.iter().zip(&charges).filter(|(_, charge)| is_lost(charge)).map(|(wire, _)| wire.index).collect())
 }
 
@@ -261,7 +261,7 @@ pub(super) fn reply(
     }
     if let Some(record) = command.record.as_ref().filter(|_| replayed || is_give_up) {
         // The shard may have applied later entries. They cannot abandon a grant that this command holds.
-        reply.is_abandoned = shard.is_abandoned(record_from_wire(record)?.id);
+        reply.is_abandoned = shard.stored_answers().is_abandoned(record_from_wire(record)?.id);
     }
     if let Some(WireCommand::Settle(settlement)) = &command.command {
         reply.allowance = allowance_after(shard, settlement);
@@ -281,8 +281,8 @@ pub(super) fn reply(
         // The shard may have applied later entries, and a grant's follow-up can expire together with its answer.
         let expired = || error(ErrorCode::Unavailable, "the stored answer has just expired");
         let id = record_from_wire(record)?.id;
-        reply.layout = shard.record_layout(id, &result.receipt).ok_or_else(expired)?;
-        reply.claim_until_us = shard.record_expiry(id).map(|until| until.0);
+        reply.layout = shard.stored_answers().record_layout(id, &result.receipt).ok_or_else(expired)?;
+        reply.claim_until_us = shard.stored_answers().record_expiry(id).map(|until| until.0);
         reply.grant_state = is_grant.then(|| grant_state(shard, &result.receipt));
     }
     if let Some(receipt) = &command.state_of {
@@ -296,7 +296,7 @@ pub(super) fn reply(
 /// Returns what `shard` knows about the correction of the grant with this `receipt`.
 fn grant_state(shard: &Shard, receipt: &Receipt) -> v1::GrantState {
     let now_us = shard.stamp().0;
-    let Some(follow_up) = shard.follow_up(receipt, refund_digest()) else {
+    let Some(follow_up) = shard.stored_answers().follow_up(receipt, refund_digest()) else {
         return v1::GrantState { range: Some(range_to_wire(shard.arc())), now_us, ..Default::default() };
     };
     let cause = match follow_up.has_digest {

@@ -10,7 +10,6 @@
 //! Invariant: a single task watches the control state and distributes its parts. It updates ingress before it signals
 //! the topology publisher, so that no client learns of a topology before its node's ingress does.
 
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 

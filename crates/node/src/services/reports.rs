@@ -5,7 +5,6 @@
 //! pruned only if the policy version has changed since the last report, which keeps reports cheap: anyone can send any
 //! number of them.
 
-
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 

@@ -87,7 +87,11 @@ impl Requester<'_> {
 pub(super) fn refuse_repeats(shard: &Shard, commands: &Commands) -> Option<Vec<CommandResult>> {
     let receipt = Receipt { shard: shard.id(), ..Receipt::default() };
     let refuse = |(place, command): &(u32, ShardCommand)| {
-        Some(CommandResult { place: *place, receipt, answer: Answer::Refused(shard.refusal_of_repeat(command)?) })
+        Some(CommandResult {
+            place: *place,
+            receipt,
+            answer: Answer::Refused(shard.stored_answers().refusal_of_repeat(command)?),
+        })
     };
     commands.iter().map(refuse).collect()
 }

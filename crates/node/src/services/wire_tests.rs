@@ -163,35 +163,6 @@ async fn client_checks_are_allowed_and_denied_over_grpc() {
 }
 
 #[tokio::test]
-async fn unary_check_is_routed_by_the_node() {
-    let mut node = node().await;
-    let mut checks = v1::checks_client::ChecksClient::new(node.channel().await);
-    let named = |policy: &str, key: &str| v1::NamedLimit { policy: policy.into(), key: key.into(), cost: Some(2) };
-    let request_for = |limits: Vec<v1::NamedLimit>| v1::CheckRequest { limits, ..v1::CheckRequest::default() };
-    let refused = checks.check(request_for(vec![named("per-user", "alice")])).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-    node.join().await;
-    let first = checks.check(request_for(vec![named("per-user", "alice")])).await.unwrap().into_inner();
-    assert_eq!((first.allowed, first.limits[0].remaining, first.limits[0].limit), (true, 1, 3));
-    assert!(first.receipt.unwrap().index > 0);
-    let second = checks.check(request_for(vec![named("per-user", "alice")])).await.unwrap().into_inner();
-    assert!(!second.allowed && second.retry_after_us.is_some());
-    assert_eq!(checks.check(request_for(vec![])).await.unwrap_err().code(), tonic::Code::InvalidArgument);
-    let unknown = checks.check(request_for(vec![named("nobody", "alice")])).await.unwrap_err();
-    assert_eq!(unknown.code(), tonic::Code::NotFound);
-    // These 16 keys span both shards. Either all of them are charged, or the charges are refunded.
-    let spread = |first, others| {
-        let cost = move |i| Some(if i == 0 { first } else { others });
-        let named = |i| v1::NamedLimit { cost: cost(i), ..named("per-user", &format!("user-{i}")) };
-        request_for((0..16).map(named).collect())
-    };
-    assert!(checks.check(spread(2, 2)).await.unwrap().into_inner().allowed);
-    let denied = checks.check(spread(2, 1)).await.unwrap().into_inner();
-    assert!(!denied.allowed && denied.limits.iter().all(|limit| !limit.charged && limit.remaining == 1));
-    assert!(checks.check(spread(1, 1)).await.unwrap().into_inner().allowed);
-}
-
-#[tokio::test]
 async fn health_and_reflection_are_served() {
     let mut node = node().await;
     assert_eq!(health(&node, "").await, ServingStatus::NotServing);

@@ -38,7 +38,7 @@ struct OwnerUse {
 impl ReplicaShares {
     /// Reads the shares of `shard` at its time `now`.
     pub(crate) fn read(shard: &Shard, is_leader: bool, now: Stamp) -> ReplicaShares {
-        let shares = shard.memory_shares().into_iter().filter_map(|share| {
+        let shares = shard.inspect().memory_shares().into_iter().filter_map(|share| {
             let budget = match share.budget {
                 Budget::Keys => WireBudget::Keys,
                 Budget::LogBytes => WireBudget::Bytes,

@@ -39,7 +39,8 @@ macro_rules! field {
         Feature {
             to_wire: |policy, wire| wire.$wire = policy.$field.to_wire(),
             from_wire: |wire, policy| {
-                OptionValue::from_wire(concat!("with_options.", stringify!($wire)), wire.$wire).map(|it| policy.$field = it)
+                OptionValue::from_wire(concat!("with_options.", stringify!($wire)), wire.$wire)
+                    .map(|it| policy.$field = it)
             },
             ..Feature::option(
                 stringify!($field),
@@ -78,13 +79,16 @@ pub const FEATURES: &[Feature] = &[
     field!(lease as lease, since 3),
     Feature {
         to_wire: |policy, wire| wire.untracked = !policy.track_keys,
-        from_wire: |wire, policy| { policy.track_keys = !wire.untracked; Ok(()) },
+        from_wire: |wire, policy| {
+            policy.track_keys = !wire.untracked;
+            Ok(())
+        },
         ..Feature::option(
-        "untracked",
-        3,
-        |policy| wire_options(policy).is_some_and(|options| options.untracked),
-        |policy| remove_option(policy, |options| options.untracked = false),
-    )
+            "untracked",
+            3,
+            |policy| wire_options(policy).is_some_and(|options| options.untracked),
+            |policy| remove_option(policy, |options| options.untracked = false),
+        )
     },
     field!(credits as credits, since 6),
     field!(keep_usage as keep_usage_us, since 6),
@@ -178,7 +182,16 @@ impl Feature {
     }
 
     const fn unknown(name: &'static str, used_by: fn(&v1::Policy) -> bool, remove: fn(&mut v1::Policy)) -> Feature {
-        Feature { name, capability: None, cluster_version: u32::MAX, needs_placeholder: true, used_by, remove, to_wire: |_, _| (), from_wire: |_, _| Ok(()) }
+        Feature {
+            name,
+            capability: None,
+            cluster_version: u32::MAX,
+            needs_placeholder: true,
+            used_by,
+            remove,
+            to_wire: |_, _| (),
+            from_wire: |_, _| Ok(()),
+        }
     }
 
     /// Returns whether `policy` uses this feature.

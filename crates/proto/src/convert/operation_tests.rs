@@ -1,7 +1,8 @@
 //! Tests of the frame operations that need shard version 3.
 
-use quorate_core::{LimitOptions, CheckKind, 
-    Charge, Check, Cost, Fingerprint, Index, Limit, Micros, PolicyId, Receipt, ShardCommand, ShardId, caps,
+use quorate_core::{
+    Charge, Check, CheckKind, Cost, Fingerprint, Index, Limit, LimitOptions, Micros, PolicyId, Receipt, ShardCommand,
+    ShardId, caps,
 };
 
 use super::*;
@@ -53,12 +54,23 @@ fn operations_round_trip_beside_commands() {
         (0, ShardCommand::Check(check(&[1], false))),
         (
             1,
-            ShardCommand::from_check(check(&[2, 3], true), quorate_core::CheckKind::Check, &[quorate_core::LimitOptions { limit: None, ..Default::default() }, quorate_core::LimitOptions { limit: Some(0), ..Default::default() }]),
+            ShardCommand::from_check(
+                check(&[2, 3], true),
+                quorate_core::CheckKind::Check,
+                &[
+                    quorate_core::LimitOptions { limit: None, ..Default::default() },
+                    quorate_core::LimitOptions { limit: Some(0), ..Default::default() },
+                ],
+            ),
         ),
         (2, ShardCommand::Check(check(&[1], false))),
         (
             3,
-            ShardCommand::from_check(check(&[4], false), quorate_core::CheckKind::Reserve(TTL), &[quorate_core::LimitOptions { limit: Some(8), ..Default::default() }]),
+            ShardCommand::from_check(
+                check(&[4], false),
+                quorate_core::CheckKind::Reserve(TTL),
+                &[quorate_core::LimitOptions { limit: Some(8), ..Default::default() }],
+            ),
         ),
         (4, ShardCommand::lease(check(&[5], false), TTL)),
         (5, ShardCommand::Renew { receipt: receipt().position(), charges }),

@@ -89,7 +89,9 @@ fn algorithm_to_wire(algorithm: &AlgorithmDef) -> Option<Wire> {
         AlgorithmDef::TokenBucket { capacity, refill } => {
             Wire::TokenBucket(v1::TokenBucket { capacity, refill: rate(refill) })
         }
-        AlgorithmDef::LeakyBucket { queue, rate: pace } => Wire::LeakyBucket(v1::LeakyBucket { queue, rate: rate(pace) }),
+        AlgorithmDef::LeakyBucket { queue, rate: pace } => {
+            Wire::LeakyBucket(v1::LeakyBucket { queue, rate: rate(pace) })
+        }
         // The receiver rejects a policy without an algorithm.
         _ => return None,
     })

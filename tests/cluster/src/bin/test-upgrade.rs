@@ -8,16 +8,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use quorate_tests::upgrade::{Release, Released, Totals, Trial, TrialConfig, steps};
+use quorate_tests::upgrade::{Released, Totals, Trial, TrialConfig, steps};
 use tokio::time::Instant;
 
-/// Upgrades a cluster of an earlier release under load, rolls it back, upgrades it again and raises its version.
+/// Upgrades a cluster of release 0.7.0 under load, rolls it back, upgrades it again and raises its version.
 #[derive(Parser)]
 struct Args {
-    /// Release at which the cluster starts
-    #[arg(long, value_name = "RELEASE", default_value = "0.7.0")]
-    from: Release,
-    /// Directory with that release's `quorated` and `quorate` [default: build them from git history]
+    /// Start at cluster version 7, as if the operator had not run `cluster upgrade` first
+    #[arg(long)]
+    unraised: bool,
+    /// Directory with the release's `quorated` and `quorate` [default: build them from git history]
     #[arg(long, value_name = "DIR", env = "QUORATE_RELEASED_DIR")]
     released: Option<PathBuf>,
     /// Checks per second of the current client, and also of the released clients together
@@ -31,15 +31,16 @@ struct Args {
 #[tokio::main(worker_threads = 2)]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    let prebuilt = args.released.map(|directory| Released::prebuilt(args.from, &directory));
-    let released = match prebuilt.unwrap_or_else(|| build_released(args.from)) {
+    let prebuilt = args.released.map(|directory| Released::prebuilt(&directory));
+    let released = match prebuilt.unwrap_or_else(build_released) {
         Ok(released) => released,
         Err(error) => {
             eprintln!("test-upgrade: {error}");
             return ExitCode::FAILURE;
         }
     };
-    let config = TrialConfig { rate: args.rate, deadline: Duration::from_millis(args.deadline_ms) };
+    let config =
+        TrialConfig { rate: args.rate, deadline: Duration::from_millis(args.deadline_ms), is_unraised: args.unraised };
     tokio::select! {
         code = run(released, config) => code,
         _ = tokio::signal::ctrl_c() => ExitCode::from(130),
@@ -47,16 +48,16 @@ async fn main() -> ExitCode {
 }
 
 /// Builds the release in the target directory that this program was built in.
-fn build_released(release: Release) -> io::Result<Released> {
+fn build_released() -> io::Result<Released> {
     let this = std::env::current_exe()?;
     let target = this.ancestors().nth(2).ok_or_else(|| io::Error::other("this program is in no target directory"))?;
-    Released::build(release, target)
+    Released::build(target)
 }
 
 async fn run(released: Released, config: TrialConfig) -> ExitCode {
     let began = Instant::now();
     let mut trial = Trial::start(released, config).await;
-    for step in steps(trial.release()) {
+    for step in steps(config) {
         println!("{:>4} s  {step:?}", began.elapsed().as_secs());
         step.run(&mut trial).await;
     }

@@ -4,9 +4,9 @@
 use std::cell::RefCell;
 
 use prost::Message as _;
-use quorate_core::{CheckKind, 
-    Charge, CommandList, Cost, Fingerprint, Floor, FrameId, Index, Limit, LimitOptions, Micros, PolicyId, Position,
-    Receipt, Sequence, SessionId, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, caps,
+use quorate_core::{
+    Charge, CheckKind, CommandList, Cost, Fingerprint, Floor, FrameId, Index, Limit, LimitOptions, Micros, PolicyId,
+    Position, Receipt, Sequence, SessionId, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, caps,
 };
 use quorate_proto::convert::{
     ChargeRef, FrameHead, FramePacker, LimitRef, frame_commands, unpack_commands, unpack_head,
@@ -104,7 +104,8 @@ impl Texts {
         // The client's leases have no longest delay, so the packer takes none, but the wire can carry one.
         for v1::Operation { place, operation } in &mut frame.operations {
             if let Some(v1::operation::Operation::Reserve(reserve)) = operation
-                && let Some((_, ShardCommand::GeneralCheck { check, kind: CheckKind::Lease(_), .. })) = commands.iter().find(|(at, _)| at == place)
+                && let Some((_, ShardCommand::GeneralCheck { check, kind: CheckKind::Lease(_), .. })) =
+                    commands.iter().find(|(at, _)| at == place)
             {
                 reserve.max_delay_us = check.max_delay.map_or(0, |delay| delay.0 as u64 + 1);
             }

@@ -49,7 +49,11 @@ pub(super) fn log() -> Vec<ShardEntry> {
     };
     let permit = Charge { policy: JOBS, key: fingerprint(JOBS, 1), cost: Cost::ONE, mark: None };
     let first = vec![
-        ShardCommand::from_check(check(PLAN), quorate_core::CheckKind::Check, &[quorate_core::LimitOptions { limit: Some(9), ..Default::default() }]),
+        ShardCommand::from_check(
+            check(PLAN),
+            quorate_core::CheckKind::Check,
+            &[quorate_core::LimitOptions { limit: Some(9), ..Default::default() }],
+        ),
         ShardCommand::Adjust { policy: MONTHLY, key: fingerprint(MONTHLY, 1), units: 7, window: None },
         set(MONTHLY, 1, |value| (value.limit, value.until) = (Some(50), Some(Stamp(START + HOUR.0)))),
         set(LOGIN, 2, |value| (value.capacity, value.reason) = (Some(10), "support".to_owned())),

@@ -24,7 +24,7 @@ pub(super) const TARGET: Target = Target { name: "request", run, seeds, load: No
 
 const MESSAGES: &[fn(&[u8])] = &[
     holds::<v1::Frame>,
-    holds::<v1::CheckRequest>,
+    holds::<v1::LimitsCheckRequest>,
     holds::<v1::FalsePositiveReport>,
     holds::<v1::ClusterInitRequest>,
     holds::<v1::PolicyApplyRequest>,
@@ -70,17 +70,11 @@ fn keys_call(bytes: &[u8]) {
             }
         }
         Some(Call::Command(command)) => {
-            for version in [ShardVersion::V5, ShardVersion::NEWEST] {
-                let Some(commands) = forwarded_commands(&command, message.ring_hash, version) else { continue };
-                let entry = ShardEntry::batch(version, Stamp(1), [CommandList::new(None, commands)]);
-                let mut bytes = Vec::new();
-                entry.encode(&mut bytes);
-                assert_eq!(
-                    ShardEntry::decode(&bytes).as_ref(),
-                    Ok(&entry),
-                    "every replica must read what the leader logs"
-                );
-            }
+            let Some(commands) = forwarded_commands(&command, message.ring_hash) else { return };
+            let entry = ShardEntry::batch(ShardVersion::NEWEST, Stamp(1), [CommandList::new(None, commands)]);
+            let mut bytes = Vec::new();
+            entry.encode(&mut bytes);
+            assert_eq!(ShardEntry::decode(&bytes).as_ref(), Ok(&entry), "every replica must read what the leader logs");
         }
         _ => {}
     }
@@ -106,7 +100,7 @@ fn attempted(command: Option<Command>, retention: Retention, attempt: Option<Att
         ..Default::default()
     };
     let command = v1::NodeCommand { record: Some(record), command, options: Some(options), ..Default::default() };
-    assert!(forwarded_commands(&command, None, ShardVersion::NEWEST).is_some(), "{command:?}");
+    assert!(forwarded_commands(&command, None).is_some(), "{command:?}");
     Call::Command(command)
 }
 

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use quorate_client::admin::{Admin, NewCluster};
-use quorate_client::{Client, PolicyDef, policy_file};
+use quorate_client::{Client, PolicyDef};
+use quorate_core::policy::file as policy_file;
 
 use crate::harness::{Cluster, Pki};
 use crate::wait::until;

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
 use quorate_client::admin::Admin;
 use quorate_client::limits::Limits;
-use quorate_client::{Client, Fallback, limit};
-use quorate_core::policy::file as policy_file;
+use quorate_client::{Amounts, Client, Fallback, limit};
 use quorate_core::{Index, NodeId, ShardId};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
-use super::released::{OldClient, Release, Released};
+use super::released::{RELEASED_VERSION, Released, ReleasedClient};
 use crate::harness::Cluster;
 use crate::harness::binaries::binary;
 use crate::harness::health::{agree, healthy};
@@ -28,7 +28,7 @@ const FLAGS: [&str; 2] = ["--snapshot-log-bytes=1048576", "--log-segment-bytes=1
 const OLD_CLIENTS_POLICY: &str = "old-clients";
 const TOOLS_POLICY: &str = "tools";
 const HIGH_LIMIT: u64 = 1_000_000_000;
-/// The policy of further released clients if the release has escrows, and the checks per second of each: enough to keep
+/// The policy of further released clients with an escrow, and the checks per second of each: enough to keep
 /// its shard's escrow open.
 const EARLY_POLICY: &str = "early";
 const EARLY_RATE: u32 = 20;
@@ -51,13 +51,15 @@ pub enum Build {
     Current,
 }
 
-/// The load of a trial.
+/// The start and the load of a trial.
 #[derive(Clone, Copy, Debug)]
 pub struct TrialConfig {
     /// Checks per second of the current client, and also of all released clients together.
     pub rate: u32,
     /// Deadline of each check.
     pub deadline: Duration,
+    /// Whether the cluster starts one version below the release's, as if its operator had never raised it.
+    pub is_unraised: bool,
 }
 
 /// The audited checks of one build's clients.
@@ -74,7 +76,7 @@ pub struct Totals {
 /// A cluster under load, whose nodes can run either build. It needs a multi-threaded runtime.
 pub struct Trial {
     // The clients come first, so that they are dropped before the nodes.
-    old_clients: Vec<OldClient>,
+    old_clients: Vec<ReleasedClient>,
     load: Load,
     client: Client,
     admin: Admin,
@@ -123,12 +125,21 @@ impl Operator {
     fn apply(&self, build: Build, node: usize, policies: &str) {
         self.succeed(build, node, &["policy", "apply", "-f", &self.policy_file(policies)]);
     }
-}
 
-/// Returns the starter policies without their options, which a release may not know.
-fn released_starter_policies() -> String {
-    let file = policy_file::parse_file(STARTER_POLICIES, "starter-policies.toml").expect("the file is valid");
-    policy_file::write(&Vec::from_iter(file.defs.iter().map(quorate_core::PolicyDef::basic)))
+    /// Fills the data directories from the backup in the previous version's fixture. The release keeps that version.
+    fn restore_previous_version(&self, cluster: &Cluster) {
+        let archive = format!("{}/../fixtures/version-{}.tar.gz", env!("CARGO_MANIFEST_DIR"), RELEASED_VERSION - 1);
+        let unpacked = Command::new("tar").args(["-xzf", &archive, "-C"]).arg(self.files.path()).status();
+        assert!(unpacked.is_ok_and(|status| status.success()), "{archive} cannot be unpacked");
+        let (backup, members) = (self.path("cluster.backup"), self.endpoints.join(","));
+        for (node, address) in self.endpoints.iter().enumerate() {
+            let directory = cluster.data_directory(node).display().to_string();
+            let arguments = ["restore", &backup, "--data-dir", &directory, "--token=upgrade-test"];
+            let arguments = arguments.into_iter().chain(["--members", &members, "--advertise", address]);
+            let restored = self.released.run("quorated", arguments);
+            assert_eq!(restored.code, 0, "{restored:?}");
+        }
+    }
 }
 
 impl Trial {
@@ -143,27 +154,26 @@ impl Trial {
     pub async fn start(released: Released, config: TrialConfig) -> Trial {
         // The last node only tries to join.
         let mut cluster = Cluster::planned(Self::NODES + 1).with_flags(&FLAGS);
-        for node in 0..Self::NODES {
-            cluster.set_program(node, released.program("quorated"));
-            cluster.restart(node);
-        }
         let endpoints = cluster.endpoints()[..Self::NODES].to_vec();
         let (nodes, shards) = (endpoints.join(","), format!("--shards={FEW_SHARDS}"));
         let admin = Admin::new(endpoints.clone()).expect("endpoints are addresses");
         let client = Client::builder().endpoints(endpoints.clone()).deadline(config.deadline);
         let operator = Operator { released, endpoints, files: tempfile::tempdir().expect("a directory can be made") };
-        until("the cluster is initialized", || async {
-            (operator.run(Build::Released, 0, &["cluster", "init", "--nodes", &nodes, &shards]).code == 0).then_some(())
-        })
-        .await;
-        operator.apply(Build::Released, 0, &released_starter_policies());
+        if config.is_unraised {
+            operator.restore_previous_version(&cluster);
+        }
+        for node in 0..Self::NODES {
+            cluster.set_program(node, operator.released.program("quorated"));
+            cluster.restart(node);
+        }
+        let init = ["cluster", "init", "--nodes", &nodes, &shards];
+        let ready = if config.is_unraised { &["cluster", "health"] } else { &init[..] };
+        until("the cluster is ready", || async { (operator.run(Build::Released, 0, ready).code == 0).then_some(()) })
+            .await;
+        operator.apply(Build::Released, 0, STARTER_POLICIES);
         let policies = [(POLICY, LIMIT), (OLD_CLIENTS_POLICY, HIGH_LIMIT), (HANDLES_POLICY, HIGH_LIMIT)];
         operator.apply(Build::Released, 0, &policies.map(|(name, limit)| yearly(name, limit)).concat());
-        let mut old_loads = vec![(OLD_CLIENTS_POLICY, config.rate.div_ceil(FEW_SHARDS))];
-        if operator.released.release() >= Release::V0_2_0 {
-            operator.apply(Build::Released, 0, &(yearly(EARLY_POLICY, HIGH_LIMIT) + "escrow = 100\n"));
-            old_loads.push((EARLY_POLICY, EARLY_RATE));
-        }
+        operator.apply(Build::Released, 0, &(yearly(EARLY_POLICY, HIGH_LIMIT) + "escrow = 100\n"));
         healthy(&admin).await;
 
         let client = client.remember_denials(Duration::ZERO).connect().await.expect("the cluster can be reached");
@@ -173,15 +183,12 @@ impl Trial {
             let prefix = prefix.expect("some key belongs to the shard");
             operator.released.start_client(&nodes, policy, &prefix, rate, config.deadline)
         };
-        let old_loads = old_loads.into_iter().flat_map(|load| (1..=FEW_SHARDS).map(move |shard| (shard, load)));
+        let shard_count = client.topology().shards.len() as u32;
+        let old_loads = [(OLD_CLIENTS_POLICY, config.rate.div_ceil(shard_count)), (EARLY_POLICY, EARLY_RATE)];
+        let old_loads = old_loads.into_iter().flat_map(|load| (1..=shard_count).map(move |shard| (shard, load)));
         let old_clients = old_loads.map(start_old_client).collect();
         let (load, builds) = (Load::start(&client, config.rate), [Build::Released; Self::NODES]);
         Trial { old_clients, load, client, admin, operator, cluster, builds, tool_runs: 0, handles: Vec::new() }
-    }
-
-    /// Returns the release at which the cluster started.
-    pub fn release(&self) -> Release {
-        self.operator.released.release()
     }
 
     /// Runs the tool of `build` with JSON output, and with `node` as its only endpoint.
@@ -198,19 +205,9 @@ impl Trial {
         self.operator.succeed(build, node, arguments)
     }
 
-    /// Runs `policy apply` with the tool of `build`, on a file that contains `policies`.
-    pub fn apply(&self, build: Build, policies: &str) -> ProgramOutput {
-        self.tool(build, 0, &["policy", "apply", "-f", &self.operator.policy_file(policies)])
-    }
-
     /// Returns the current tool's `cluster status`.
     pub fn status(&self) -> serde_json::Value {
         self.tool(Build::Current, 0, &["cluster", "status"]).json()
-    }
-
-    /// Returns the number of connected clients that announce no capabilities.
-    pub fn old_clients(&self) -> usize {
-        if self.release() == Release::V0_1_0 { self.old_clients.len() } else { 0 }
     }
 
     /// Returns whether some node runs `build`.
@@ -313,9 +310,7 @@ impl Trial {
             let decision = check.on_unavailable(Fallback::FailClosed).await;
             assert!(decision.as_ref().is_ok_and(|decision| decision.allowed), "{}: {decision:?}", policy.name);
         }
-        if self.release() >= Release::V0_2_0 {
-            self.verify_handles(node).await;
-        }
+        self.verify_handles(node).await;
     }
 
     /// Repeats and settles the last reservation through `node`, and makes the next one. So every idempotency key and
@@ -335,7 +330,7 @@ impl Trial {
         }
         // The handle before the last is already spent, and must change nothing.
         for handle in &self.handles[count.saturating_sub(2)..] {
-            assert_eq!(limits.settle(handle, &[1]).await.expect("a settlement is answered"), 1);
+            assert_eq!(limits.settle(handle, Amounts::list(&[1])).await.expect("a settlement is answered").changed, 1);
         }
         let next = reserve(count).await;
         assert_eq!(next.decision.remaining, HIGH_LIMIT - count as u64 - RESERVED, "each reservation is settled once");
@@ -363,11 +358,11 @@ impl Trial {
     ///
     /// Panics if a charge was lost or doubled, or if the replicas differ.
     pub async fn finish(mut self) -> [(Build, Totals); 2] {
-        let reports: Vec<_> = block_in_place(|| self.old_clients.iter_mut().map(OldClient::finish).collect());
+        let reports: Vec<_> = block_in_place(|| self.old_clients.iter_mut().map(ReleasedClient::finish).collect());
         let checks = self.load.end().await;
 
         let mut released = Totals::default();
-        for (OldClient { policy, key, .. }, report) in self.old_clients.iter().zip(&reports) {
+        for (ReleasedClient { policy, key, .. }, report) in self.old_clients.iter().zip(&reports) {
             let number = |pointer| report.pointer(pointer).and_then(serde_json::Value::as_u64).expect("a number");
             let (granted, failed) = (number("/granted"), number("/failed"));
             let used = async |key: &str| {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use quorate_client::Client;
 use quorate_client::admin::Admin;
-use quorate_client::{Client, ErrorKind};
 use quorate_tests::harness::health::{agree, spread};
 use quorate_tests::harness::operator::{MANY_SHARDS, apply, init_cluster};
 use quorate_tests::harness::tool::{ProgramOutput, end, run};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_client::admin::Admin;
 use quorate_client::limits::Limits;
-use quorate_client::{CheckSpec, Client, ErrorKind, limit};
+use quorate_client::{Amounts, CheckSpec, Client, ErrorKind, limit};
 use quorate_proto::v1;
 use quorate_tests::faults::faulty_node::Fault;
 use quorate_tests::harness::Cluster;
@@ -45,7 +45,7 @@ async fn used(limits: &Limits, key: &str) -> u64 {
 /// Uses each thing that has a lifetime of a few minutes.
 async fn assert_lifetimes_start_now(cluster: &Cluster, limits: &Limits) {
     let reserved = limits.reserve(limit("api", "settled").cost(900), None).await.expect("a decision");
-    limits.settle(&reserved.handle.expect("a grant").text, &[40]).await.expect("the handle is new");
+    limits.settle(&reserved.handle.expect("a grant").text, Amounts::list(&[40])).await.expect("the handle is new");
     assert_eq!(used(limits, "settled").await, 40);
 
     let nodes = Nodes::new(&cluster.endpoints());
@@ -84,7 +84,7 @@ async fn forward_step_expires_nothing_until_the_operator_advances_the_time() {
     assert!(tool(&cluster, &["advance-time"]).contains("--yes"));
     let advanced = tool(&cluster, &["advance-time", "--yes"]);
     assert!(advanced.starts_with("advanced the time of 3 shards by up to "), "{advanced}");
-    assert_eq!(limits.settle(&handle, &[1]).await.unwrap_err().kind(), ErrorKind::HandleExpired);
+    assert_eq!(limits.settle(&handle, Amounts::list(&[1])).await.unwrap_err().kind(), ErrorKind::HandleExpired);
     assert!(!tool(&cluster, &["health", "-o", "json"]).contains("time_behind"));
     assert_eq!(tool(&cluster, &["advance-time"]), "no shard is behind the cluster clock\n");
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use quorate_client::limits::Limits;
-use quorate_client::{CheckSpec, Client, ErrorKind, limit};
+use quorate_client::{Amounts, CheckSpec, Client, ErrorKind, limit};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::{FEW_SHARDS, apply, yearly};
 use quorate_tests::wait::until;
@@ -38,7 +38,7 @@ async fn reservation_that_is_repeated_after_a_restore_does_not_settle_again() {
     apply(&cluster.init(Some(FEW_SHARDS)).await, &yearly("count", 100)).await;
     let reserve_and_settle = async |limits: &Limits| {
         let reserved = limits.clone().idempotency_key("job").reserve(limit("count", "acme").cost(100), HOUR).await;
-        limits.settle(&reserved.unwrap().handle.unwrap().text, &[1]).await.unwrap();
+        limits.settle(&reserved.unwrap().handle.unwrap().text, Amounts::list(&[1])).await.unwrap();
     };
     reserve_and_settle(&limits(&cluster)).await;
     assert!(limits(&cluster).check(limit("count", "acme").cost(99)).await.unwrap().decision.allowed);
@@ -67,7 +67,7 @@ async fn grants_are_corrected_although_handles_fill_the_memory() {
         futures::stream::iter(0..30_000).map(fill).buffered(128).take_while(|done| ready(done.is_ok())).count().await;
     assert!((12_500..22_500).contains(&filled), "{filled} grants filled the shard");
 
-    assert_eq!(limits.settle(&early.text, &[1]).await.unwrap(), 1);
+    assert_eq!(limits.settle(&early.text, Amounts::list(&[1])).await.unwrap().changed, 1);
     assert_eq!(remaining(&limits, "quota", "{full}early").await, 999);
     // Some of these checks are on two shards, where the denial of one part must undo the other.
     for other in (0..8).map(|number| format!("other-{number}")) {

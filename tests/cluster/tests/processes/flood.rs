@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_client::admin::NewToken;
 use quorate_client::limits::Limits;
-use quorate_client::{Client, Error, ErrorKind, limit};
+use quorate_client::{Amounts, Client, Error, ErrorKind, limit};
 use quorate_core::caps::LIMITS_PER_CHECK;
 use quorate_tests::harness::operator::{apply, yearly};
 use quorate_tests::harness::tool::{ProgramOutput, end};
@@ -99,7 +99,10 @@ async fn work(limits: &Limits, round: &str, key: &str) {
     }
     let reserved = once("reserve").reserve(limit("b-tokens", key).cost(900), None).await.expect("it is decided");
     let handle = reserved.handle.expect("the reservation is granted");
-    assert_eq!(once("settle").settle(&handle.text, &[1]).await.expect("the reservation is settled"), 1);
+    assert_eq!(
+        once("settle").settle(&handle.text, Amounts::list(&[1])).await.expect("the reservation is settled").changed,
+        1
+    );
     let permit = once("permit").permit(limit("b-jobs", key)).await.expect("it is decided").permit;
     assert!(once("release").release(&permit.expect("the permit is granted").text).await.expect("it is released"));
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_client::admin::{AuditQuery, NewToken};
 use quorate_client::limits::{Action, Limits};
-use quorate_client::{CheckSpec, Client, Error, ErrorKind, RequestId, Role, limit};
+use quorate_client::{Amounts, CheckSpec, Client, Error, ErrorKind, RequestId, Role, limit};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::health::agree;
 use quorate_tests::harness::operator::{FEW_SHARDS, apply};
@@ -49,7 +49,7 @@ async fn repeat_through_another_node_after_a_failover_charges_once() {
     let reserved = first.reserve(limit("bucket", "alice").cost(5), Some(10 * TIMEOUT)).await.unwrap().handle.unwrap();
     let permit = first.permit(limit("jobs", "alice")).await.unwrap().permit.unwrap();
     assert!(one.decision.allowed && many.decision.allowed && many.decision.receipts().count() > 1);
-    assert_eq!(first.settle(&reserved.text, &[2]).await.unwrap(), 1);
+    assert_eq!(first.settle(&reserved.text, Amounts::list(&[2])).await.unwrap().changed, 1);
     let client = Client::builder().endpoints([&endpoints[leader]]).deadline(TIMEOUT).connect().await.unwrap();
     assert!(client.check("bucket", "carol").request_id("r").await.unwrap().allowed);
     cluster.kill(leader);
@@ -61,7 +61,7 @@ async fn repeat_through_another_node_after_a_failover_charges_once() {
     );
     assert_eq!(any.clone().idempotency_key("many").check_refundable(spread()).await.unwrap().refund, many.refund);
     assert_eq!(kind(any.clone().idempotency_key("one").check(limit("bucket", "bob")).await), ErrorKind::KeyReused);
-    assert_eq!(any.settle(&reserved.text, &[2]).await.unwrap(), 1);
+    assert_eq!(any.settle(&reserved.text, Amounts::list(&[2])).await.unwrap().changed, 1);
     assert_eq!(kind(any.refund(&reserved.text).await), ErrorKind::HandleSpent);
     assert_eq!((remaining(&any, "alice").await, remaining(&any, &keys[0]).await), (4, 7));
 
@@ -74,7 +74,11 @@ async fn repeat_through_another_node_after_a_failover_charges_once() {
     assert!(any.renew(&permit.text).await.unwrap().held && any.release(&permit.text).await.unwrap());
     assert!(any.permit(limit("jobs", "alice")).await.unwrap().decision.allowed);
 
-    assert_eq!(first.settle(&reserved.text, &[2]).await.unwrap(), 1, "it has learned of the other nodes");
+    assert_eq!(
+        first.settle(&reserved.text, Amounts::list(&[2])).await.unwrap().changed,
+        1,
+        "it has learned of the other nodes"
+    );
     assert!(client.check("bucket", "carol").request_id(RequestId::new("r").retry(true)).await.unwrap().replayed);
     let unreachable = limits_at(&endpoints[leader..=leader], None).check(limit("bucket", "alice")).await.unwrap_err();
     assert_eq!(unreachable.kind(), ErrorKind::Unavailable, "{unreachable}");
@@ -148,7 +152,7 @@ async fn batched_calls_keep_their_own_rights_errors_and_replays() {
         repeat.reserve(limit("bucket", "alice").cost(5), None),
         fresh.adjust("bucket", "bob", 3),
         reused.check(limit("bucket", "alice")),
-        client.settle(&handle, &[2]),
+        client.settle(&handle, Amounts::list(&[2])),
         client.refund(&handle[1..]),
         client.permit(limit("jobs", "alice")),
         client.adjust("bucket", "bob", -1),
@@ -157,7 +161,7 @@ async fn batched_calls_keep_their_own_rights_errors_and_replays() {
     );
     assert_eq!((repeated.unwrap().handle.unwrap().text, repeat.was_replayed()), (handle, true));
     assert_eq!((charged.unwrap().remaining, fresh.was_replayed()), (7, false));
-    assert_eq!((settled.unwrap(), peeked.unwrap().decision.remaining), (1, 10));
+    assert_eq!((settled.unwrap().changed, peeked.unwrap().decision.remaining), (1, 10));
     assert_eq!([kind(reused), kind(damaged)], [ErrorKind::KeyReused, ErrorKind::InvalidHandle]);
     assert_eq!([kind(outside), kind(give_back), kind(read_only)], [ErrorKind::Forbidden; 3]);
     assert_eq!([remaining(&all, "alice").await, remaining(&all, "bob").await], [8, 7]);

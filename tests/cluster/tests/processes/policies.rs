@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use quorate_client::admin::Change;
-use quorate_client::{Client, ErrorKind, Mode, PolicyDef, policy_file};
+use quorate_client::{Client, ErrorKind, Mode, PolicyDef};
+use quorate_core::policy::file as policy_file;
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::init_cluster;
 use quorate_tests::wait::until;

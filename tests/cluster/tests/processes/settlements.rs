@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use quorate_client::limits::Limits;
-use quorate_client::{CheckSpec, Client, Limit, limit};
+use quorate_client::{Amounts, CheckSpec, Client, Limit, limit};
 use quorate_proto::v1;
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::{apply, yearly};
@@ -80,13 +80,17 @@ async fn settle(client: &Client, node: Option<&Limits>, listed: &[Listed], rando
     let settled = if let Some(node) = node {
         let handle = node.reserve(limits, None).await.expect("a decision").handle.expect("a grant").text;
         if is_named {
-            node.settle_named(&handle, &named).await.map(|it| it.changed)
+            node.settle(&handle, Amounts::named(named)).await.map(|it| it.changed)
         } else {
-            node.settle(&handle, &list).await
+            node.settle(&handle, Amounts::list(&list)).await.map(|it| it.changed)
         }
     } else {
         let reservation = client.reserve_all(limits).await.expect("a decision");
-        if is_named { reservation.settle_named(&named).await } else { reservation.settle_each(&list).await }
+        if is_named {
+            reservation.settle_named(&named).await
+        } else {
+            reservation.settle_with(Amounts::list(&list)).await
+        }
     };
     settled.unwrap_or_else(|error| panic!("{list:?} for {listed:?}: {error}"));
 }

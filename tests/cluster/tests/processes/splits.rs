@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_client::admin::Admin;
-use quorate_client::{CheckSpec, Client, limit};
+use quorate_client::{Amounts, CheckSpec, Client, limit};
 use quorate_tests::harness::health::{agree, wait_for_leaders};
 use quorate_tests::harness::operator::{FEW_SHARDS, apply, init_cluster, yearly};
 use quorate_tests::harness::ports::three_ports;
@@ -167,13 +167,13 @@ async fn grants_overrides_and_usage_survive_splits_a_restart_a_backup_and_a_salv
     let again = keyed.check_refundable(spec("yearly", 7)).await.expect("a decision");
     assert_eq!((again.decision.receipt, &again.refund), (first.decision.receipt, &first.refund));
     assert_eq!(remaining(&client, "yearly", &users).await, [58; 16]);
-    assert_eq!(reservation.settle_each(&[2; 16]).await.expect("it is settled"), 16);
+    assert_eq!(reservation.settle_with(Amounts::list(&[2; 16])).await.expect("it is settled"), 16);
     assert_eq!(client.refund(checked).await.expect("it is refunded"), 16);
     assert_eq!(remaining(&client, "yearly", &users).await, [86; 16]);
     let (refund, reserved) = (first.refund.expect("a handle"), reserved.handle.expect("a handle"));
     for _ in 0..2 {
         assert_eq!(limits.refund(&refund.text).await.expect("it is refunded"), 16);
-        assert_eq!(limits.settle(&reserved.text, &[1; 16]).await.expect("it is settled"), 16);
+        assert_eq!(limits.settle(&reserved.text, Amounts::list(&[1; 16])).await.expect("it is settled").changed, 16);
         assert_eq!(remaining(&client, "yearly", &users).await, [97; 16]);
     }
     assert!(limits.renew(&held.text).await.expect("it is renewed").held);

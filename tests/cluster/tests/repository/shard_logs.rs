@@ -121,8 +121,11 @@ fn write_idempotency_fixture() {
     let token = |number: u8, retention| IdempotencyKey::new([number * 31; 16], [number; 16], retention);
     let settle = ShardCommand::Settle { receipt: receipt(1), at, ttl, charges: charges(), actual };
     let refund = ShardCommand::Refund { receipt: receipt(0), at, charges: charges() };
-    let denied =
-        ShardCommand::from_check(check.clone(), quorate_core::CheckKind::Check, &[quorate_core::LimitOptions { limit: Some(1), ..Default::default() }]);
+    let denied = ShardCommand::from_check(
+        check.clone(),
+        quorate_core::CheckKind::Check,
+        &[quorate_core::LimitOptions { limit: Some(1), ..Default::default() }],
+    );
     let commands = [
         ShardCommand::Check(check.clone()).once(token(1, Retention::Key)),
         ShardCommand::reserve(check, ttl).once(token(2, Retention::KeyUntil(until))),
@@ -246,11 +249,7 @@ fn write_splits_fixture() {
     let log = [
         ShardEntry::Upgrade(ShardVersion::V4),
         ShardEntry::Policies { stamp, change: replacement(&PolicyDefs::new(PolicyVersion(1), [window])) },
-        ShardEntry::batch(
-            ShardVersion::V4,
-            stamp,
-            [CommandList::of([claim].into_iter().chain((0..200).map(check)))],
-        ),
+        ShardEntry::batch(ShardVersion::V4, stamp, [CommandList::of([claim].into_iter().chain((0..200).map(check)))]),
         ShardEntry::Split { stamp, child: ShardId(2), at: SPLIT_AT },
     ];
     write(SPLITS_FIXTURE, &log);

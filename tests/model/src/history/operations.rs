@@ -173,7 +173,11 @@ impl History {
         let limit = Limit { policy: self.policies[policy].id, key: fingerprint(policy, key), cost: Cost::ONE };
         let check = Check { limits: [limit].into_iter().collect(), ..Check::default() };
         if !self.policies[policy].caller_limit {
-            let answer = self.operate(ShardCommand::from_check(check.clone(), quorate_core::CheckKind::Check, &[quorate_core::LimitOptions { limit: Some(1), ..Default::default() }]));
+            let answer = self.operate(ShardCommand::from_check(
+                check.clone(),
+                quorate_core::CheckKind::Check,
+                &[quorate_core::LimitOptions { limit: Some(1), ..Default::default() }],
+            ));
             assert_refused(&answer, reasons::NO_CALLER_LIMIT);
         }
         let model = &self.keys[policy][key];

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use quorate_core::{Index, Position, ShardCommand, ShardEntry, ShardId, ShardVersion};
+use quorate_core::{Index, Position, ShardCommand, ShardEntry, ShardId, };
 use quorate_law::Time;
 
 use super::never_over::{BucketRefund, ModelResults};
@@ -74,11 +74,9 @@ pub fn check_allowances(
         denials.flat_map(|it| &it.limits).map(|it| (it.receipt.shard, it.receipt.position())).collect();
     for (shard, refunds) in &results.bucket_refunds {
         let replay = &replays[shard];
-        // After an upgrade, a client sends refunds until it learns of the new version.
-        let began_with_rollbacks = replay.policies.keys().all(|at| replay.version_at(*at).rules().rollbacks);
         for refund @ BucketRefund { at, receipt, key, charge, before } in refunds {
             let bound = replay.rollbacks.get(&(*at, *key)).copied();
-            if bound.is_none() && !(began_with_rollbacks && denied.contains(&(*shard, *receipt))) {
+            if bound.is_none() && !denied.contains(&(*shard, *receipt)) {
                 continue;
             }
             let Some((asked, taken)) = asked_since(&logs[shard], refund).zip(before.taken_since(charge)) else {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{
     AlgorithmDef, Answer, Applied, Budget, BudgetStatus, Idempotent, Owner, PolicyDef, PolicyId, Position, Retention,
-    Shard, ShardCommand, ShardVersion, caps,
+    Shard, ShardCommand,  caps,
 };
 
 use super::whole::Full;
@@ -69,17 +69,17 @@ impl BoundsCheck {
 
     /// Checks the shard after its next entry, which had these `commands`.
     pub fn poll(&mut self, shard: &Shard, commands: &[&ShardCommand]) -> CheckResult {
-        let (usage, bounds, is_resized) = (shard.usage(), shard.bounds(), shard.bounds_generation() > 0);
+        let (usage, bounds, is_resized) = (shard.usage(), shard.bounds(), shard.inspect().bounds_generation() > 0);
         let has_reserve = is_resized && commands.iter().copied().any(takes_free_space);
         let mut is_within = usage.sessions <= bounds.sessions && usage.session_bytes <= bounds.session_bytes;
         let wallet_growth = self.wallet_growth(shard);
         for (budget, (kept, last_bound, last_held)) in Budget::ALL.into_iter().zip(&mut self.last) {
-            let BudgetStatus { held, bound, .. } = shard.budget(budget);
+            let BudgetStatus { held, bound, .. } = shard.inspect().budget(budget);
             // A cut that evicts as much as it takes leaves the budget no fuller.
             if is_resized && bound + last_held.saturating_sub(held) < *last_bound {
                 *kept = 0;
                 // Only the first resize may leave a budget almost full. Other commands may have filled it since.
-                let may_be_full = shard.bounds_generation() == 1 || commands.len() > 1;
+                let may_be_full = shard.inspect().bounds_generation() == 1 || commands.len() > 1;
                 is_within &= may_be_full || held + held / HELD_PER_FREE_AFTER_CUT <= bound;
             }
             let reserve = if has_reserve { RESERVE[budget as usize] } else { 0 };
@@ -91,7 +91,7 @@ impl BoundsCheck {
         if is_within {
             return Ok(());
         }
-        let budgets = Budget::ALL.map(|budget| shard.budget(budget));
+        let budgets = Budget::ALL.map(|budget| shard.inspect().budget(budget));
         Err(format!("the shard's usage {usage:?} exceeds its bounds {bounds:?}, {budgets:?}"))
     }
 }
@@ -112,7 +112,7 @@ impl DenialQuota {
         }
         self.expiries.retain(|until| now < *until);
         self.expiries.extend(retention.ttl().map(|ttl| now + ttl.0));
-        let bound = before.totals[&Budget::IdempotencyKeys].1.max(after.budget(Budget::IdempotencyKeys).bound);
+        let bound = before.totals[&Budget::IdempotencyKeys].1.max(after.inspect().budget(Budget::IdempotencyKeys).bound);
         match self.expiries.len() as u64 {
             count if count * DENIAL_BYTES > denial_quota(bound) => {
                 Err(format!("{count} denials are stored under a bound of {bound} bytes"))
@@ -148,7 +148,7 @@ impl Room {
     /// Reads the usage of `shard`.
     pub fn of(shard: &Shard) -> Room {
         let totals = Budget::ALL.map(|budget| {
-            let BudgetStatus { held, bound, .. } = shard.budget(budget);
+            let BudgetStatus { held, bound, .. } = shard.inspect().budget(budget);
             (budget, (held, bound))
         });
         let has_log = |policy: &PolicyDef| {
@@ -157,9 +157,9 @@ impl Room {
         let without_log = shard.policy_defs().iter().filter(|policy| !has_log(policy));
         Room {
             has_shares: shard.version().rules().shares,
-            has_reserve: shard.bounds_generation() > 0,
+            has_reserve: shard.inspect().bounds_generation() > 0,
             totals: totals.into(),
-            held: shard.memory_shares().into_iter().map(|share| ((share.budget, share.owner), share.held)).collect(),
+            held: shard.inspect().memory_shares().into_iter().map(|share| ((share.budget, share.owner), share.held)).collect(),
             without_log: without_log.map(|policy| policy.id).collect(),
             with_credits: shard.policy_defs().iter().filter(|it| it.credits).map(|it| Owner::Policy(it.id)).collect(),
             evicted: shard.usage().evicted,

@@ -139,9 +139,7 @@ pub fn run(
     report("remembered", remembered::check(ops).map(|count| coverage.add(Fault::DenialCached, count)));
     report("bounded", bounded::check(ops, &wholes));
     report("bounded", bounded::queues(&logs, queue));
-    if seen.origin.as_ref().is_none_or(|origin| !origin.is_rewritten) {
-        report("digests", digests::check(seen, &wholes));
-    }
+    report("digests", digests::check(seen, &wholes));
     report("time forward", time_forward::check(ops, &logs, coverage, seen.common_step));
     // An early grant is ordered by its receipt among all decisions, and by its place among those in the log.
     report("receipts", receipts::check(as_answered, |_| true).and_then(|()| receipts::check(ops, Receipt::is_logged)));

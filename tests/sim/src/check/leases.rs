@@ -11,7 +11,9 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use quorate_core::{CheckKind, AlgorithmDef, Limit, PolicyDef, PolicyDefs, PolicyVersion, Position, ShardCommand, ShardId};
+use quorate_core::{
+    AlgorithmDef, CheckKind, Limit, PolicyDef, PolicyDefs, PolicyVersion, Position, ShardCommand, ShardId,
+};
 
 use super::replay::Replay;
 use super::traffic::{Exchange, Traffic};
@@ -97,7 +99,9 @@ pub fn check(
 
 fn find_leases<'a>(traffic: &'a Traffic, replays: &BTreeMap<ShardId, Replay>) -> Leases<'a> {
     let lease = |(shard, position): (ShardId, Position), reservation: &'a Exchange| {
-        let (ShardCommand::GeneralCheck { kind: CheckKind::Reserve(ttl), .. }, [limit]) = (&reservation.command, &reservation.charged[..]) else {
+        let (ShardCommand::GeneralCheck { kind: CheckKind::Reserve(ttl), .. }, [limit]) =
+            (&reservation.command, &reservation.charged[..])
+        else {
             return None;
         };
         let policies = replays.get(&shard)?.policies_at(position);

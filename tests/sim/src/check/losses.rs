@@ -187,7 +187,7 @@ fn has_overrun(command: &ShardCommand) -> bool {
 
 fn has_changed(before: &Shard, after: &Shard, (policy, key): KeyId) -> bool {
     let observe = |shard: &Shard| {
-        let status = shard.key_status(shard.stamp(), policy, key)?;
+        let status = shard.inspect().key_status(shard.stamp(), policy, key)?;
         // A status rounds `remaining` down, which can hide a fraction of a unit. The wait for one more unit shows it.
         let limit = Limit { policy, key, cost: Cost::new(status.remaining.saturating_add(1))? };
         let check = Check { limits: [limit].into_iter().collect(), ..Check::default() };

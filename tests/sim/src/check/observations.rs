@@ -67,8 +67,6 @@ pub struct Origin {
     last_indexes: BTreeMap<GroupId, u64>,
     /// The places of the early grants up to there.
     pub committed: Committed,
-    /// Whether the restore may have changed the shards' states.
-    pub is_rewritten: bool,
 }
 
 impl Origin {
@@ -151,14 +149,14 @@ pub struct Observations {
 
 impl Observations {
     /// Forgets what a cluster that is restored from `backup` does not inherit.
-    pub fn rewind(&mut self, backup: &Backup, mut committed: Committed, is_rewritten: bool) {
+    pub fn rewind(&mut self, backup: &Backup, mut committed: Committed) {
         let Observations { mut logs, mut idempotent, disturbed, flood, first_removal_at, .. } = std::mem::take(self);
         let last_indexes = backup.last_indexes.clone();
         let is_kept = |group: GroupId, index: u64| last_indexes.get(&group).is_some_and(|last| index <= *last);
         logs.iter_mut().for_each(|(group, log)| log.retain(|index, _| is_kept(*group, *index)));
         committed.retain(|(shard, _), logged| is_kept((*shard).into(), logged.index.0));
         idempotent.rewind(backup.requested_at);
-        let origin = Some(Origin { last_indexes, committed, is_rewritten });
+        let origin = Some(Origin { last_indexes, committed });
         *self =
             Observations { logs, idempotent, disturbed, flood, first_removal_at, origin, ..Observations::default() };
     }

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use quorate_core::{CheckKind, Fingerprint, Index, Position, ShardCommand, ShardId, ShardVersion};
+use quorate_core::{CheckKind, Fingerprint, Index, Position, ShardCommand, ShardId, };
 use quorate_proto::v1::ended::Cause;
 use quorate_proto::{trailers, v1};
 use tonic::Code;
@@ -100,7 +100,11 @@ impl<'a> Once<'a> {
             for (position, (at, command)) in replay.executed.iter().filter(|(position, _)| replay.is_own(**position)) {
                 let mut execute = |key| once.executed.entry(key).or_default().push(((*shard, *position), *at));
                 match (command, replay.operations.get(position)) {
-                    (ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. }, _) if !check.peek => {
+                    (
+                        ShardCommand::Check(check)
+                        | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. },
+                        _,
+                    ) if !check.peek => {
                         check.limits.iter().for_each(|limit| execute(limit.key));
                     }
                     (_, Some(ShardCommand::Adjust { key, .. })) => execute(*key),
@@ -220,13 +224,12 @@ impl<'a> Once<'a> {
             .map(|attempt| attempt.reply.as_ref())
     }
 
-    /// Checks that no full shard hides an answer that is already stored, and from version 4 on no removed policy.
+    /// Checks that neither a full shard nor a removed policy hides an answer that is already stored.
     fn check_answer_stays(&self, request: usize) -> CheckResult {
         let stored_at = self.stored_at(request);
         let is_refused = |attempt: &&Attempt| match &attempt.reply {
             Some(Reply::Failed { code, reason, .. }) => {
-                (*code == Code::NotFound && attempt.cluster_version >= ShardVersion::V4.get())
-                    || [trailers::IDEMPOTENCY_FULL, trailers::TABLE_FULL].contains(&reason.as_str())
+                *code == Code::NotFound || [trailers::IDEMPOTENCY_FULL, trailers::TABLE_FULL].contains(&reason.as_str())
             }
             _ => false,
         };
@@ -346,10 +349,6 @@ impl<'a> Once<'a> {
             }
             _ => None,
         });
-        let is_tracked = decision.limits.iter().map(|limit| place(limit.receipt)).all(|(shard, position)| {
-            self.replays.get(&shard).is_some_and(|replay| replay.version_at(position).get() >= 6)
-        });
-        let confirmed = confirmed.filter(|_| is_tracked);
         for (at, limit) in decision.limits.iter().enumerate().filter(|(_, limit)| limit.policy == TAGS) {
             let correction = self.corrections.get(&place(limit.receipt));
             let actual =
@@ -469,7 +468,6 @@ mod tests {
             reply: Some(Reply::Adjusted(v1::LimitsAdjustResponse::default())),
             is_replayed: true,
             ended: None,
-            cluster_version: ShardVersion::NEWEST.get(),
             started_at,
             ended_at: started_at + 10,
         }

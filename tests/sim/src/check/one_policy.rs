@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn policy_sets_must_match_requests_and_keep_ids() {
         let set = |changes: usize, alter: fn(&mut [PolicyDef])| {
-            let policies = policies::defs(changes, OptionMix::default(), false).into_iter().zip(1..);
+            let policies = policies::defs(changes, OptionMix::default()).into_iter().zip(1..);
             let mut policies: Vec<_> = policies.map(|(policy, id)| policy.with_id(PolicyId(id))).collect();
             alter(&mut policies);
             let version = PolicyVersion(changes as u64);

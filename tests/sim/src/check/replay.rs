@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use quorate_core::{
-    Fingerprint, Index, Limit, PolicyChange, PolicyDefs, PolicyId, Position, Revision, ShardCommand, ShardEntry,
+    CheckKind, Fingerprint, Index, Limit, PolicyChange, PolicyDefs,  Position, Revision, ShardCommand, ShardEntry,
     ShardId, ShardVersion, Term, caps,
 };
 use quorate_law::log_generator::install;
@@ -88,7 +88,11 @@ impl Replay {
 
     /// Returns whether `command` checks a policy that is not in force at `position`.
     fn lacks_policy(&self, position: Position, command: &ShardCommand) -> bool {
-        let (ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. }) = command else { return false };
+        let (ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. }) =
+            command
+        else {
+            return false;
+        };
         let policies = self.policies_at(position);
         check.limits.iter().any(|limit| policies.get(limit.policy).is_none())
     }

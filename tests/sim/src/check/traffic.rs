@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 
-use quorate_core::{CheckKind, Answer, Fingerprint, FrameId, Limit, PolicyVersion, Position, Receipt, ShardCommand, ShardId};
+use quorate_core::{
+    Answer, CheckKind, Fingerprint, FrameId, Limit, PolicyVersion, Position, Receipt, ShardCommand, ShardId,
+};
 use quorate_proto::convert::{Outcome, unpack_answer, unpack_commands, unpack_head};
 
 use super::{KeySpace, stand_in};
@@ -100,12 +102,17 @@ pub fn decode(messages: &Messages, key_space: &KeySpace) -> Result<Traffic, Stri
             if receipt.is_logged() && matches!(request, Some((.., ShardCommand::Tick | ShardCommand::Reset { .. }))) {
                 continue;
             }
-            let Some((client, frame, command @ (ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. }))) =
-                request
+            let Some((
+                client,
+                frame,
+                command @ (ShardCommand::Check(check)
+                | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. }),
+            )) = request
             else {
                 return Err(format!("a node sent a decision that answers no check: {outcome:?}"));
             };
-            let is_reservation = decision.allowed && matches!(command, ShardCommand::GeneralCheck { kind: CheckKind::Reserve(_), .. });
+            let is_reservation =
+                decision.allowed && matches!(command, ShardCommand::GeneralCheck { kind: CheckKind::Reserve(_), .. });
             if receipt.is_logged() && !is_reservation {
                 continue;
             }

@@ -111,7 +111,7 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
             if cut != Some(Cut::Fixed)
                 && (shard.bounds().keys < capacity.keys || shard.bounds().log_bytes < capacity.log_bytes)
             {
-                cut = Some(if shard.bounds_generation() == 0 { Cut::Fixed } else { Cut::Resized(entry.observed_at) });
+                cut = Some(if shard.inspect().bounds_generation() == 0 { Cut::Fixed } else { Cut::Resized(entry.observed_at) });
             }
             cut.take_if(|_| !capacity::is_nearly_full(&shard));
             whole.shrunk.extend(cut.map(|cut| (*index, cut)));
@@ -154,7 +154,7 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
         whole.digests.insert(*index, shard.digest());
     }
     whole.evicted = shard.usage().evicted;
-    whole.resizes = shard.bounds_generation();
+    whole.resizes = shard.inspect().bounds_generation();
     whole
 }
 

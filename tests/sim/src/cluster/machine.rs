@@ -178,9 +178,9 @@ impl NodeMachine {
     pub fn start(&mut self, plan: &Plan) {
         let mut config = Config::from(self.settings(plan));
         config.forming = self.forming.clone();
-        config.auto_split = Some(plan.splits);
-        config.spread_leaders = Some(plan.spread_leaders);
-        config.repair_after = plan.repair_after;
+        config.auto_split = plan.splits;
+        config.spread_leaders = plan.spread_leaders;
+        config.repair_after = plan.repair_after.unwrap_or(config.repair_after);
         self.aged_log_end = AgedLogEnd::default();
         self.save_for_rollback();
         self.boots += 1;

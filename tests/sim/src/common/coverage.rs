@@ -146,7 +146,6 @@ pub enum Fault {
     DenialsFull,
     BoundsResized,
     Restored,
-    RestoredFromOldVersion,
     ShardSplit,
     MovedKeyRefused,
     CorrectionDivided,

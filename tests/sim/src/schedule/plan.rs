@@ -178,8 +178,8 @@ impl Plan {
                     | Theme::SplitRaces
                     | Theme::FullSplits
             );
-        // Odd seeds start on one of the six previous releases, and their first rolling restart is an upgrade.
-        let release = COMMANDS_VERSION - [0, 6, 0, 5, 0, 4, 0, 3, 0, 6, 0, 5, 0, 2, 0, 1][(options.seed % 16) as usize];
+        // Odd seeds start on the previous version, and are upgraded.
+        let release = COMMANDS_VERSION - (options.seed % 2) as u32;
         let has_short_queue =
             random.random_range(0..3) == 0 && !large && !matches!(theme, Theme::Floods | Theme::Service);
         let plan = Plan {
@@ -207,8 +207,7 @@ impl Plan {
                 workload => workload,
             },
             mix: theme.draw_options(&mut SmallRng::seed_from_u64(!options.seed)),
-            release: release.max(theme.oldest_version().get()),
-            // The even seeds are certainly at a version that logs the lag after a forward step.
+            release,
             common_step: match (theme, options.seed % 8) {
                 (Theme::Billing, 0 | 2 | 4) => Some(HOUR / 3),
                 (Theme::Billing, 6 | 7) => Some(-HOUR / 3),

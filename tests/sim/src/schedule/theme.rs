@@ -1,6 +1,5 @@
 //! The categories of fault, and the themes that weight them.
 
-use quorate_core::ShardVersion;
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
@@ -250,22 +249,6 @@ impl Theme {
         if matches!(self, Theme::Usurpers | Theme::Nodes | Theme::Peace | Theme::Firewalls) { 2 } else { 1 }
     }
 
-    /// Returns the first cluster version that has what the theme is about.
-    pub(super) fn oldest_version(self) -> ShardVersion {
-        match self {
-            Theme::Floods | Theme::CrashLoop | Theme::Splits | Theme::SplitRaces | Theme::FullSplits => {
-                ShardVersion::V4
-            }
-            Theme::Escrow | Theme::Leases | Theme::HandOvers | Theme::Operations | Theme::Restores => {
-                ShardVersion::V3
-            }
-            Theme::Billing => ShardVersion::V5,
-            Theme::Credits => ShardVersion::V7,
-            Theme::Service => ShardVersion::NEWEST,
-            _ => ShardVersion::FIRST,
-        }
-    }
-
     /// Draws the options that the policies get.
     pub(super) fn draw_options(self, random: &mut SmallRng) -> OptionMix {
         let (escrow, leases) = match self {
@@ -287,8 +270,6 @@ impl Theme {
             escrow,
             leases: leases && is_mixed,
             operations,
-            plans: false,
-            log_windows: false,
             floods,
             quotas,
             billing: self == Theme::Billing,

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use quorate_client::{CheckSpec, Client, Decision, Error, Limit, limit};
+use quorate_client::{Amounts, CheckSpec, Client, Decision, Error, Limit, limit};
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
@@ -443,7 +443,7 @@ impl Application {
         }
         let call = Call::Settle(limits, sent, charged);
         let op = self.history.begin(self.index, call, None, self.now());
-        let outcome = match reserved.settle_each(&actual).await {
+        let outcome = match reserved.settle_with(Amounts::list(&actual)).await {
             Ok(changed) => Outcome::Corrected(changed),
             Err(error) => Outcome::from(&error),
         };

@@ -1,5 +1,5 @@
 //! The calls of a run that takes all four memory budgets of one shard to their thresholds: keys, log bytes, idempotency
-//! keys and handles. From cluster version 5 on, the budgets grow until they have used up the nodes' memory.
+//! keys and handles. The budgets grow until they have used up the nodes' memory.
 //!
 //! The policies of [`FLOODING`] take what they can get. All others together need far less than the ninth of each budget
 //! that is left, so they must always be served.
@@ -38,8 +38,8 @@ const CHECKS_PER_CALL: usize = 12;
 /// While the handles fill, one in this many reservations is short. Once they are full, all are, so that they keep
 /// crossing the threshold.
 const SHORT_ONE_IN: usize = 32;
-/// The number of reservations per round while a budget fills, with the records of version 4 and with compact ones.
-const FILLING_ROUND: [usize; 2] = [200, 400];
+/// The number of reservations per round while a budget fills.
+const FILLING_ROUND: usize = 400;
 /// The number once it is full.
 const FULL_ROUND: usize = 16;
 /// The number of grants in a row which shows that the budget has grown.
@@ -102,17 +102,17 @@ pub enum Reserved {
 }
 
 impl HandleFlood {
-    /// Draws the next round of reservations, for a cluster that `has_ids` or not.
-    pub fn next_round(&mut self, random: &mut SmallRng, records: Records, has_ids: bool) -> Vec<Reservation> {
-        let size = |is_full| if is_full { FULL_ROUND } else { FILLING_ROUND[usize::from(has_ids)] };
-        let denials = if records == Records::Denials && has_ids { size(self.is_keyed_refused) / 4 } else { 0 };
+    /// Draws the next round of reservations.
+    pub fn next_round(&mut self, random: &mut SmallRng, records: Records) -> Vec<Reservation> {
+        let size = |is_full| if is_full { FULL_ROUND } else { FILLING_ROUND };
+        let denials = if records == Records::Denials { size(self.is_keyed_refused) / 4 } else { 0 };
         let first = self.started;
         self.started += denials + size(self.is_refused);
         let draw = |number: usize| {
             let is_denied = number < first + denials;
             let lasts = !self.is_refused && !number.is_multiple_of(SHORT_ONE_IN);
             let is_keyed = records == Records::Grants && !self.is_keyed_refused;
-            let has_id = is_denied || (is_keyed && has_ids && !number.is_multiple_of(5));
+            let has_id = is_denied || (is_keyed && !number.is_multiple_of(5));
             let key = |is_used| if is_used { format!("flood-{number}") } else { String::new() };
             let request = v1::ReserveRequest {
                 limits: vec![limit(FLOODING[2], ROUTE.to_owned(), if is_denied { DENIED_COST } else { 2 })],

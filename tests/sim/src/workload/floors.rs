@@ -13,11 +13,11 @@ use rand::rngs::SmallRng;
 use super::application::Application;
 use super::history::{Call, LimitRequest, Outcome};
 use super::policies::{LEAKY, LOCAL_SHARE};
-use super::supplied::has_log_windows;
+use super::supplied::MOVING;
 
-/// Returns whether `one` may have a floor or be blocked. The policies show that the cluster has version 5.
+/// Returns whether `one` may have a floor or be blocked. Only a run with operations has floors.
 pub(super) fn may_use_floors(client: &Client, one: &LimitRequest) -> bool {
-    one.policy != LOCAL_SHARE && has_log_windows(&client.policy_defs())
+    one.policy != LOCAL_SHARE && client.policy_defs().named(MOVING).is_some()
 }
 
 /// Returns `one`, half of the time with a floor.

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::ShardVersion;
 use quorate_proto::v1::limits_server::Limits;
 use quorate_proto::v1::requests_server::Requests;
 use quorate_proto::{trailers, v1};
@@ -126,8 +125,6 @@ pub struct Attempt {
     pub is_replayed: bool,
     /// The end of the grant, if the response reports one.
     pub ended: Option<v1::Ended>,
-    /// The cluster version that the node knew when the call started.
-    pub cluster_version: u32,
     /// The simulated time at which the call started.
     pub started_at: i64,
     /// The simulated time at which the response arrived, or `i64::MAX`.
@@ -228,11 +225,11 @@ pub(super) fn limit(policy: &str, key: String, cost: u64) -> v1::CallerLimit {
 
 impl IdempotentCalls {
     /// Draws and records the next attempt: a new request, a repeat, or the use of a handle. Returns its index and call.
-    pub fn start(&mut self, random: &mut SmallRng, mix: CallMix, cluster_version: u32, now: i64) -> (usize, Call) {
+    pub fn start(&mut self, random: &mut SmallRng, mix: CallMix, now: i64) -> (usize, Call) {
         let arrived = self.delayed.extract_if(.., |_, due| due.is_some_and(|due| due <= now)).next();
         let (request, call) = match arrived {
             Some((request, _)) => (request, self.requests[request].draw_send(random, false)),
-            None => self.draw(random, mix, cluster_version >= ShardVersion::V5.get()),
+            None => self.draw(random, mix),
         };
         let (reply, is_replayed, started_at, ended_at) = (None, false, now, i64::MAX);
         self.attempts.push(Attempt {
@@ -241,25 +238,24 @@ impl IdempotentCalls {
             reply,
             is_replayed,
             ended: None,
-            cluster_version,
             started_at,
             ended_at,
         });
         (self.attempts.len() - 1, call)
     }
 
-    fn draw(&mut self, random: &mut SmallRng, mix: CallMix, has_ids: bool) -> (usize, Call) {
+    fn draw(&mut self, random: &mut SmallRng, mix: CallMix) -> (usize, Call) {
         let count = self.requests.len();
         let recent = match &self.rewound {
             Some(rewound) => rewound.repeatable.choose(random).copied(),
-            None if has_ids && random.random_range(0..8) == 0 => self.draw_expiring(random),
+            None if random.random_range(0..8) == 0 => self.draw_expiring(random),
             None => count.checked_sub(1 + random.random_range(0..RECENT_REQUESTS) / random.random_range(1..8_usize)),
         };
         let drawn = match random.random_range(usize::from(count >= mix.max_requests)..4) {
             0 => None,
             1 => self.draw_spend(random),
             _ => recent.map(|request| {
-                let retry = has_ids && random.random_range(0..4) > 0;
+                let retry = random.random_range(0..4) > 0;
                 (request, self.requests[request].draw_send(random, retry))
             }),
         };
@@ -267,7 +263,7 @@ impl IdempotentCalls {
             let recent = recent.map(|other| &self.requests[other]);
             let reused =
                 recent.filter(|other| random.random_range(0..8) == 0 && other.identity != Identity::ExpiringId);
-            let has_id = has_ids && random.random_range(0..3) > 0;
+            let has_id = random.random_range(0..3) > 0;
             let request = Request::draw(random, count, reused, has_id, mix.permits);
             let is_delayed = has_id && random.random_range(0..3) == 0;
             if is_delayed {

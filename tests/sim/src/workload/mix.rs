@@ -25,7 +25,7 @@ pub enum Workload {
     DefaultDeadline,
 }
 
-/// The options that a run's policies get once the cluster version allows them.
+/// The options that a run's policies get.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OptionMix {
     /// Whether policies have an escrow.
@@ -35,11 +35,6 @@ pub struct OptionMix {
     /// Whether the run has additional policies with calendars, callers' limits, blocks and concurrency, clients that
     /// adjust keys and renew permits, and an operator who sets overrides.
     pub operations: bool,
-    /// Whether the policies of [`plans`](super::plans), which a run with operations has, get their plans. The operator
-    /// sets it from cluster version 4 on.
-    pub plans: bool,
-    /// Whether a sliding log of such a run takes the caller's window. The operator sets it from cluster version 5 on.
-    pub log_windows: bool,
     /// Whether the run has the additional policies of [`flood`](super::flood).
     pub floods: bool,
     /// Whether the run has the additional policies of [`quotas`](super::quotas).

@@ -17,7 +17,7 @@ pub const METERED: &str = "metered";
 pub const PLANNED: [&str; 3] = [METERED, "planned-bucket", "planned-quota"];
 const NAMES: [&str; 2] = ["small", "large"];
 
-/// Returns the policies of [`PLANNED`] after `turns` changes of their plans. They get options only together with plans.
+/// Returns the policies of [`PLANNED`] after `turns` changes of their plans.
 pub(super) fn policies(turns: usize, mix: OptionMix) -> [PolicyDef; 3] {
     let mut all = [
         AlgorithmDef::FixedWindow { limit: 8, window: secs(3) },
@@ -26,9 +26,6 @@ pub(super) fn policies(turns: usize, mix: OptionMix) -> [PolicyDef; 3] {
     ]
     .map(|algorithm| PolicyDef::new("", algorithm));
     all.iter_mut().zip(PLANNED).for_each(|(policy, name)| policy.name = name.to_owned());
-    if !mix.plans {
-        return all;
-    }
     let [metered, bucket, quota] = &mut all;
     metered.record_usage = true;
     quota.algorithm =

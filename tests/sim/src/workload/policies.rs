@@ -176,7 +176,7 @@ fn constant_policies(mix: OptionMix) -> Vec<PolicyDef> {
     policies
 }
 
-/// Returns the policy with only its name and its numbers, which a cluster of any version accepts.
+/// Returns the policy with only its name and its numbers.
 fn without_options(policy: PolicyDef) -> PolicyDef {
     let algorithm = match policy.algorithm {
         AlgorithmDef::CalendarWindow { limit, nominal_window, .. } => {
@@ -188,13 +188,11 @@ fn without_options(policy: PolicyDef) -> PolicyDef {
     PolicyDef::new(policy.name, algorithm)
 }
 
-/// Returns the policies after `changes` changes, with the options of `mix` if `with_options` is set. Each change adds,
+/// Returns the policies after `changes` changes, with the options of `mix`. Each change adds,
 /// alters or removes the options of half of the policies, and one change in twelve removes all but the constant ones.
-pub fn defs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicyDef> {
+pub fn defs(changes: usize, mix: OptionMix) -> Vec<PolicyDef> {
     let leased = mix.leases.then(|| leased_policies(changes)).into_iter().flatten();
-    let constant = constant_policies(mix).into_iter();
-    let constant = constant.map(move |policy| if with_options { policy } else { without_options(policy) });
-    let with_options = with_options && changes % 12 != 11;
+    let with_options = changes % 12 != 11;
     let with_turn_options = |(mut policy, offset): (PolicyDef, usize)| {
         if mix.floods {
             // A flood would displace unenforced keys, and only the losses of small shards are traced.
@@ -225,21 +223,20 @@ pub fn defs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicyDef
         .chain(mix.billing.then(|| super::billing::policies::policies(changes)).into_iter().flatten())
         .chain(mix.credits.then(|| super::billing::policies::prepaid(changes)).into_iter().flatten())
         .chain(mix.service.then(super::service::policies::policies).into_iter().flatten())
-        .chain(constant)
+        .chain(constant_policies(mix))
         .collect()
 }
 
 /// Returns whether `set` equals one of the sets that [`defs`] returns for `mix`, ignoring policy IDs.
 pub fn is_applied(set: &PolicyDefs, mix: OptionMix) -> bool {
     let has = |requested: &PolicyDef| set.iter().any(|policy| *policy == requested.clone().with_id(policy.id));
-    let mix = OptionMix { plans: set.records_usage(), log_windows: super::supplied::has_log_windows(set), ..mix };
-    let mut sets = (0..PERIOD).map(|changes| defs(changes, mix, set.has_options()));
+    let mut sets = (0..PERIOD).map(|changes| defs(changes, mix));
     sets.any(|all| all.len() == set.as_slice().len() && all.iter().all(has))
 }
 
 /// Returns the request that applies the policies of [`defs`] and removes all others.
-pub fn apply_request(changes: usize, mix: OptionMix, with_options: bool) -> v1::PolicyApplyRequest {
-    let policies = defs(changes, mix, with_options).iter().map(def_to_wire).collect();
+pub fn apply_request(changes: usize, mix: OptionMix) -> v1::PolicyApplyRequest {
+    let policies = defs(changes, mix).iter().map(def_to_wire).collect();
     v1::PolicyApplyRequest { policies, prune: true, ..v1::PolicyApplyRequest::default() }
 }
 
@@ -253,8 +250,6 @@ mod tests {
             escrow: true,
             leases: true,
             operations: true,
-            plans: true,
-            log_windows: true,
             floods: true,
             quotas: true,
             billing: true,
@@ -262,8 +257,8 @@ mod tests {
             service: true,
         };
         for changes in 0..PERIOD {
-            assert!(defs(changes, mix, true).iter().all(|policy| policy.validate().is_ok()));
-            assert_eq!(defs(changes, mix, true), defs(changes + PERIOD, mix, true));
+            assert!(defs(changes, mix).iter().all(|policy| policy.validate().is_ok()));
+            assert_eq!(defs(changes, mix), defs(changes + PERIOD, mix));
         }
     }
 

@@ -93,7 +93,6 @@ fn to_wire(decision: &Decision) -> v1::CheckResponse {
         retry_after_us: limit.retry_after.map(us),
         reset_after_us: us(limit.reset_after),
         delay_us: limit.delay.map(us),
-        permit: None,
         credits: limit.credits(),
         reason: limit.reason().map_or("", |reason| reason.name()).to_owned(),
         receipt: Some(receipt_to_wire(&limit.receipt)),

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_core::{AlgorithmDef, PolicyDef, PolicyDefs, Portion};
+use quorate_core::{AlgorithmDef, PolicyDef,  Portion};
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
@@ -22,23 +22,16 @@ pub(super) const MOVING: &str = "plan-moving";
 /// The policy that has both callers' limits and an escrow.
 pub(super) const ESCROWED: &str = "plan-escrow";
 
-/// Returns the policies after `turns` changes. They get their options once the cluster version allows them.
+/// Returns the policies after `turns` changes.
 pub(super) fn policies(turns: usize, mix: OptionMix) -> [PolicyDef; 3] {
     let (limit, window) = (8, secs(2 + (turns % 2) as i64));
-    let mut first_use = PolicyDef::new(FIRST_USE, AlgorithmDef::FixedWindow { limit, window });
+    let mut first_use = PolicyDef::new(FIRST_USE, AlgorithmDef::FirstUseWindow { limit, window });
     let mut escrowed = PolicyDef::new(ESCROWED, AlgorithmDef::FixedWindow { limit, window: secs(6) });
-    if mix.plans {
-        first_use.algorithm = AlgorithmDef::FirstUseWindow { limit, window };
-        (first_use.caller_limit, first_use.caller_window, escrowed.caller_limit) = (true, true, true);
-        escrowed.escrow = mix.escrow.then_some(Portion::Ppm([250_000, 150_000, 400_000][turns % 3]));
-    }
+    (first_use.caller_limit, first_use.caller_window, escrowed.caller_limit) = (true, true, true);
+    escrowed.escrow = mix.escrow.then_some(Portion::Ppm([250_000, 150_000, 400_000][turns % 3]));
     let mut moving = PolicyDef::new(MOVING, AlgorithmDef::SlidingLog { limit, window });
-    (moving.caller_limit, moving.caller_window) = (mix.log_windows, mix.log_windows);
+    (moving.caller_limit, moving.caller_window) = (true, true);
     [first_use, escrowed, moving]
-}
-
-pub(super) fn has_log_windows(set: &PolicyDefs) -> bool {
-    set.iter().any(|policy| policy.name == MOVING && policy.caller_window)
 }
 
 impl LimitRequest {

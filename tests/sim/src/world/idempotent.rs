@@ -7,9 +7,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use quorate_client::Client;
-use quorate_core::ShardVersion;
 use quorate_node::node::Node;
-use quorate_node::services::Cluster as _;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -41,8 +39,7 @@ impl World {
         for _ in 0..CALLS_PER_POLL {
             let Some((machine_id, node)) = self.random_node(random) else { continue };
             let (observer, trace) = (self.shared.observer.clone(), self.shared.trace.clone());
-            let version = node.state().map_or(0, |state| state.cluster_version);
-            let (number, call) = observer.observations().idempotent.start(random, mix, version, self.now);
+            let (number, call) = observer.observations().idempotent.start(random, mix, self.now);
             let timeout = Duration::from_millis(TIMEOUTS_MS[random.random_range(0..TIMEOUTS_MS.len())]);
             let end = move |reply: (Reply, ReplayMarks)| {
                 trace.line(format_args!("attempt {number} returns {reply:?}"));
@@ -82,8 +79,7 @@ impl World {
     fn flood_handles(&mut self, random: &mut SmallRng) {
         let Some((machine_id, node)) = self.random_node(random) else { return };
         let records = [Records::Grants, Records::None, Records::Denials, Records::None][self.options.seed as usize % 4];
-        let has_ids = node.state().is_some_and(|state| state.cluster_version >= ShardVersion::V5.get());
-        let round = self.shared.observer.observations().flood.next_round(random, records, has_ids);
+        let round = self.shared.observer.observations().flood.next_round(random, records);
         for reservation in round {
             let (observer, limits) = (self.shared.observer.clone(), node.limits());
             self.machines[machine_id].spawn(async move {

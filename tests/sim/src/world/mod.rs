@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  boot ─► bootstrap ─► apply policies ─► workload and faults ─► heal ─► converge ─► final checks ─► restore
-//!          bootstrap, forming             clients, nemesis,      recovery                            restore
+//!          bootstrap, forming, upgrade    clients, nemesis,      recovery                            restore
 //!                                         operator, supervisor, lasting
 //! ```
 //!
@@ -35,6 +35,7 @@ mod splits;
 mod supervisor;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -221,6 +222,9 @@ impl World {
             if !self.bootstrap() {
                 return self.violation("it comes back", "cluster bootstrap timed out");
             }
+        }
+        if let Err(problem) = self.reach_serving_version() {
+            return self.violation("it comes back", problem);
         }
         if !self.apply_policies(0) {
             return self.violation("it comes back", "applying the initial policies timed out");

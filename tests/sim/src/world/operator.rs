@@ -26,7 +26,6 @@ use crate::common::coverage::Fault;
 use crate::common::layout::{MachineId, address, machine_of};
 use crate::schedule::action::Action;
 use crate::schedule::scenarios;
-use crate::workload::mix::OptionMix;
 use crate::workload::policies;
 
 /// The interval at which the operator checks its task, in microseconds.
@@ -35,11 +34,6 @@ const POLL_INTERVAL_US: i64 = 200_000;
 const RETRY_INTERVAL_US: i64 = 1_000_000;
 /// The time after which an earlier request has either taken effect or never will, in microseconds.
 const REQUEST_EXPIRY_US: i64 = 10_000_000;
-
-/// The first cluster version that allows policy options.
-const OPTIONS_VERSION: u32 = 3;
-/// The cluster version from which policies may have plans.
-const PLANS_VERSION: u32 = 4;
 
 /// A membership change or rolling restart that the operator is carrying out.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,11 +97,9 @@ impl World {
         states.max_by_key(|state| state.epoch)
     }
 
-    /// Returns the request that applies the current policies, with their options if the cluster version allows them.
+    /// Returns the request that applies the current policies.
     pub(super) fn policy_request(&self) -> v1::PolicyApplyRequest {
-        let version = self.control_state().map_or(0, |state| state.cluster_version);
-        let mix = OptionMix { plans: version >= PLANS_VERSION, log_windows: version > PLANS_VERSION, ..self.plan.mix };
-        policies::apply_request(self.policy_changes, mix, version >= OPTIONS_VERSION)
+        policies::apply_request(self.policy_changes, self.plan.mix)
     }
 
     /// Returns the members whose machines should still run a node.

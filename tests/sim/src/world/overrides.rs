@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use quorate_core::ShardVersion;
 use quorate_proto::convert::override_to_wire;
 use quorate_proto::v1;
 use quorate_proto::v1::keys_server::Keys as _;
@@ -39,13 +38,11 @@ impl World {
     pub(super) fn change_override(&mut self) {
         let random = &mut SmallRng::seed_from_u64(self.options.seed << 32 ^ self.now as u64);
         let Some((machine_id, node)) = self.random_node(random).filter(|_| self.is_under_load()) else { return };
-        // Below version 5, a forfeited fraction does not follow its key.
-        let moves_fractions = self.plan.mix.operations && self.plan.release >= ShardVersion::V5.get();
         let request = match self.plan.workload {
             Workload::Flood => flood::draw_ban(random),
             // One override takes all the bytes of such a small shard, so most of the time there is none.
             Workload::ManyKeys if random.random_range(0..5) == 0 => OverrideRequest::draw_among_many(random),
-            _ if moves_fractions && random.random_range(0..4) == 0 => OverrideRequest::draw_own_window(random),
+            _ if self.plan.mix.operations && random.random_range(0..4) == 0 => OverrideRequest::draw_own_window(random),
             _ if self.plan.mix.operations => OverrideRequest::draw(random, self.plan.mix),
             _ => return,
         };

@@ -19,9 +19,6 @@ use crate::common::layout::{MachineId, NODE_MACHINES, machine_of};
 use crate::schedule::action::Action;
 use crate::workload::history::{Op, Outcome};
 
-/// The first cluster version with automatic repair.
-const REPAIR_VERSION: u32 = 5;
-
 impl World {
     /// Ends all faults, cancels the scheduled ones, and restarts the nodes that are down.
     pub(super) fn heal(&mut self) {
@@ -57,7 +54,6 @@ impl World {
         self.shared.coverage.count(Fault::NodeKeptDown);
         self.shared.trace.line(format_args!("machine {victim} is kept down"));
         self.policy_changes += 1;
-        // The request depends on the cluster version, and the victim may be the only node that has started.
         let request = self.policy_request();
         self.machines[victim].stop(false);
         if !self.apply_until_done(via, &request) {
@@ -73,7 +69,7 @@ impl World {
     /// Checks that other nodes take over all replicas and votes of `victim`, which is down, if the cluster can repair.
     fn check_repair(&mut self, victim: MachineId) {
         let Some(state) = self.control_state() else { return };
-        let is_on = self.plan.repair_after.is_some() && state.cluster_version >= REPAIR_VERSION;
+        let is_on = self.plan.repair_after.is_some();
         let has_spare_capacity = state.members().count() > state.replicas as usize && self.plan.state_bytes().is_none();
         let found = state.members().find(|node| machine_of(&node.address) == Some(victim));
         let Some(lost) = found.map(|node| node.id).filter(|_| is_on && has_spare_capacity) else { return };

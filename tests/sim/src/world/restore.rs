@@ -6,7 +6,6 @@
 use std::io::Write as _;
 use std::sync::Arc;
 
-use quorate_core::ShardVersion;
 use quorate_node::backup::{self, Contents};
 use quorate_node::control::COMMANDS_VERSION;
 
@@ -27,10 +26,7 @@ impl World {
     /// Restores `backup` on the newest release and checks the new cluster. `committed` has the places of the first
     /// cluster's early grants.
     pub(super) fn restore(&mut self, backup: &Backup, committed: Committed) {
-        // A restore rewrites the records of handles from before version 4, so the log no longer determines the state.
-        // The checkers need that state to know what a full shard refused.
-        let is_rewritten = self.plan.release < ShardVersion::V4.get();
-        if self.plan.idempotent_calls().is_none() || (is_rewritten && self.plan.state_bytes().is_some()) {
+        if self.plan.idempotent_calls().is_none() {
             return;
         }
         self.shared.trace.line(format_args!("the cluster is lost, and restored from {:?}", backup.last_indexes));
@@ -41,11 +37,11 @@ impl World {
             machine.wipe();
             (machine.role, machine.release, machine.join) = (Role::Spare, COMMANDS_VERSION, String::new());
         }
-        self.shared.observer.observations().rewind(backup, committed, is_rewritten);
+        self.shared.observer.observations().rewind(backup, committed);
         if let Err(problem) = self.write_data_directories(&backup.bytes) {
             return self.violation("it comes back", &format!("the backup cannot be restored: {problem}"));
         }
-        self.shared.coverage.count(if is_rewritten { Fault::RestoredFromOldVersion } else { Fault::Restored });
+        self.shared.coverage.count(Fault::Restored);
         self.forget_clients();
         for machine_id in 0..self.plan.nodes {
             self.machines[machine_id].role = Role::Node;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use quorate_core::NodeId;
-use quorate_node::control::ControlCommand;
+use quorate_node::control::{ControlCommand, SERVING_VERSION};
 use quorate_node::services::Cluster as _;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
@@ -38,6 +38,7 @@ fn with_world(test: impl FnOnce(&mut World)) {
 fn bootstrap(world: &mut World) {
     world.start(0);
     assert!(world.bootstrap());
+    world.reach_serving_version().unwrap();
 }
 
 #[test]
@@ -135,16 +136,14 @@ fn removed_node_may_exit_although_no_poll_has_seen_its_removal() {
 }
 
 #[test]
-fn operator_raises_the_version_once_the_node_is_upgraded() {
+fn node_raises_the_version_once_it_is_upgraded() {
     with_world(|world| {
-        bootstrap(world);
-        world.heal();
-        let version = |world: &World| world.control_state().map(|state| state.cluster_version);
-        assert!(world.run_until(PHASE_TIMEOUT_US, |world| version(world) == Some(2)));
-        world.release = 3;
-        assert!(!world.run_until(3_000_000, |world| version(world) != Some(2)), "the node supports only version 2");
-        world.task = Some(OperatorTask::Restart(vec![0], world.machines[0].boots()));
-        assert!(world.run_until(PHASE_TIMEOUT_US, |world| version(world) == Some(3)));
+        (world.release, world.machines[0].release) = (SERVING_VERSION - 1, SERVING_VERSION - 1);
+        world.start(0);
+        assert!(world.bootstrap());
+        assert_eq!(world.control_state().unwrap().cluster_version, SERVING_VERSION - 1);
+        assert_eq!(world.reach_serving_version(), Ok(()));
+        assert!(world.apply_policies(0));
         assert_eq!(world.shared.trace.violations(), [""; 0]);
     });
 }

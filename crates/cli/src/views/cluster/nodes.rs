@@ -45,8 +45,6 @@ pub(crate) struct NodeView {
     /// The entries of `advice` with their codes, like `warning_details`.
     #[serde(skip)]
     pub(crate) advice_details: Vec<NodeProblem>,
-    /// The number of clients on the node that announce no capabilities, or `None` if that is unknown.
-    pub(crate) old_clients: Option<u64>,
     /// The state of TLS and authentication, if the node has a certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) security: Option<SecurityView>,
@@ -84,7 +82,6 @@ impl From<&NodeStatus> for NodeView {
             unreachable_cause: node.unreachable_cause,
             warning_details: node.warning_details.clone(),
             advice_details: node.advice_details.clone(),
-            old_clients: node.old_clients,
             security: node.security.as_ref().map(SecurityView::from),
             memory_pressure: node.memory_pressure.clone(),
             memory_pressure_unlisted: node.memory_pressure_unlisted,

@@ -101,8 +101,6 @@ pub struct NodeStatus {
     pub warning_details: Vec<NodeProblem>,
     /// The entries of `advice` with their codes, like `warning_details`.
     pub advice_details: Vec<NodeProblem>,
-    /// The number of clients on this node that announce no capabilities. `None` if the node is unreachable.
-    pub old_clients: Option<u64>,
     /// The state of TLS and authentication. `None` if the node has no certificate or is unreachable.
     pub security: Option<SecurityStatus>,
     /// The policies and principals that are at or near their share of a memory budget in the node's replicas: for each
@@ -351,7 +349,6 @@ impl NodeStatus {
             warnings: status.warnings,
             advice: status.advice,
             stops: status.stops,
-            old_clients: status.old_clients,
             security: status.security.and_then(SecurityStatus::from_proto),
             memory_pressure: status.memory_pressure.into_iter().filter_map(MemoryPressure::from_proto).collect(),
             sync_latency: (status.sync_us > 0).then(|| Duration::from_micros(status.sync_us)),

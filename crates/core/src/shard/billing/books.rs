@@ -5,9 +5,9 @@
 
 use super::credits::{CreditLot, KeyCredits, ROWS_PER_LOT};
 use super::listing::{Cursor, Page, WindowUsage};
-use crate::shard::billing::Billing;
 use crate::ids::PolicyId;
 use crate::limit::billing::wallet::Wallet;
+use crate::shard::billing::Billing;
 use crate::units::Stamp;
 
 /// One key's lots, debt and totals under one policy, at one instant.

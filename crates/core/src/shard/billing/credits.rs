@@ -1,7 +1,6 @@
 //! Adds and voids lots of credits, and lists balances.
 
 use super::listing::{Cursor, Page};
-use crate::shard::billing::Billing;
 use crate::answer::{Decision, LimitAnswer, Refusal};
 use crate::command::{Credit, Expiry};
 use crate::ids::{PolicyId, Position};
@@ -9,6 +8,7 @@ use crate::key::Fingerprint;
 use crate::limit::billing::lots::{Lot, Moment, NEVER};
 use crate::limit::billing::wallet::Wallet;
 use crate::shard::Shard;
+use crate::shard::billing::Billing;
 use crate::shard::keys::states::Loaded;
 use crate::units::Stamp;
 use crate::{caps, reasons};

@@ -6,12 +6,12 @@
 use wildmatch::WildMatch;
 
 use super::member::Transition;
-use crate::shard::billing::Billing;
 use crate::answer::Refusal;
 use crate::command::Erase;
 use crate::ids::{PolicyId, Position};
 use crate::policy::PolicyDef;
 use crate::shard::Shard;
+use crate::shard::billing::Billing;
 use crate::shard::keys::resets::{Reset, tombstone};
 use crate::shard::keys::resolved::{MOVED, ResolvedLimit};
 use crate::shard::keys::states::Loaded;
@@ -148,7 +148,8 @@ impl Billing<'_> {
             return Err(MOVED);
         }
         let t = self.shard.time_at(stamp);
-        let policies = self.shard.stored_limits(command, t).into_iter().filter_map(|resolved| self.shard.held(&resolved, t));
+        let policies =
+            self.shard.stored_limits(command, t).into_iter().filter_map(|resolved| self.shard.held(&resolved, t));
         let mut erased = Erased { policies: policies.collect(), ..Erased::default() };
         erased.policies.sort_by(|one, other| one.policy.cmp(&other.policy));
         let member = self.shard.member_at(&command.removal, t);

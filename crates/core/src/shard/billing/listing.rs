@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use super::assignments::place;
-use crate::shard::billing::Billing;
 use crate::caps;
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
@@ -14,6 +13,7 @@ use crate::limit::{EndedWindow, State, UsageRecord};
 use crate::policy::Assignment;
 use crate::policy::Subscription;
 use crate::shard::Shard;
+use crate::shard::billing::Billing;
 use crate::shard::keys::resolved::ResolvedLimit;
 use crate::table::Key;
 use crate::units::{Cost, Stamp};
@@ -145,7 +145,6 @@ impl Shard {
         let running = running.map(|window| WindowUsage::new(key, window, owed, false));
         ended.map(|(window, owed)| WindowUsage::new(key, window.clone(), owed, true)).chain(running)
     }
-
 }
 
 impl<'a> Billing<'a> {

@@ -1,13 +1,13 @@
 //! Foresees the effects of a change of a key's plan, for dry runs and warnings.
 
 use super::member::{Member, Transition};
-use crate::shard::billing::Billing;
 use crate::answer::Refusal;
 use crate::command::{Assign, AssignKind};
 use crate::ids::PolicyId;
 use crate::limit::EffectiveLimit;
 use crate::policy::{Assignment, ChangeTime, Subscription};
 use crate::shard::Shard;
+use crate::shard::billing::Billing;
 use crate::units::Stamp;
 
 /// The effects that an [`Assign`] would have. Not part of the stable API.

@@ -4,11 +4,11 @@
 //! version, only an empty follow-up shows that a grant was not corrected; a missing one may have expired.
 
 use super::Record;
-use crate::shard::idempotency::StoredAnswers;
 use crate::answer::{Answer, Receipt};
 use crate::command::{ShardCommand, follow_up_id};
 use crate::ring::HashRange;
 use crate::shard::Shard;
+use crate::shard::idempotency::StoredAnswers;
 use crate::units::Stamp;
 
 /// The record of a grant's one refund or settlement. See [`RecordOptions`](crate::RecordOptions).

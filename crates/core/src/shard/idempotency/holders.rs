@@ -19,11 +19,11 @@ use std::ops::ControlFlow;
 use super::attempts::{Attempts, TAG_BYTES, Tag};
 use super::homes::Homes;
 use super::record::{Pool, Record};
-use crate::shard::idempotency::StoredAnswers;
 use crate::answer::{Answer, Refusal};
 use crate::command::{AttemptStep, Idempotent, RecordClass};
 use crate::reasons;
 use crate::shard::Shard;
+use crate::shard::idempotency::StoredAnswers;
 use crate::units::{Micros, Stamp};
 
 impl Shard {
@@ -126,6 +126,9 @@ impl StoredAnswers<'_> {
     /// Returns whether all holders have given up the answer that is stored under the request ID `id`.
     pub fn is_abandoned(self, id: [u8; 16]) -> bool {
         let now = self.shard.stamp();
-        self.shard.records.get(id, now).is_some_and(|record| record.attempts.is_abandoned && now < record.answer_until())
+        self.shard
+            .records
+            .get(id, now)
+            .is_some_and(|record| record.attempts.is_abandoned && now < record.answer_until())
     }
 }

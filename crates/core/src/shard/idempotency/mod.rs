@@ -268,7 +268,8 @@ impl StoredAnswers<'_> {
     pub fn refusal_of_repeat(self, command: &ShardCommand) -> Option<Refusal> {
         let ShardCommand::Idempotent(idempotent) = command else { return None };
         let record = self.shard.records.get(idempotent.key().id, self.shard.stamp())?;
-        let is_repeat = idempotent.is_request() && record.matches(idempotent.key().digest) && self.shard.owns_anchor(command);
+        let is_repeat =
+            idempotent.is_request() && record.matches(idempotent.key().digest) && self.shard.owns_anchor(command);
         (is_repeat && record.answer(self.shard)?.1 != Answer::Done).then_some(Refusal::Invalid(reasons::REPEATED))
     }
 }

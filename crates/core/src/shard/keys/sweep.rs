@@ -192,8 +192,7 @@ impl Keys {
         if self.sweep.credit >= MIN_STEP_KEYS {
             let credit = std::mem::take(&mut self.sweep.credit).min(MAX_STEP_KEYS);
             // The pace after a split keeps within the same bound.
-            if self.version.rules().bounded_steps && !follows_split && self.assignments.sweep_cursor.is_none()
-            {
+            if self.version.rules().bounded_steps && !follows_split && self.assignments.sweep_cursor.is_none() {
                 self.sweep_within(credit, STEP_WORK + KEYS_PER_COMMAND * SLOW_VISIT_WORK * commands - work);
             } else {
                 self.sweep_step(credit, DueChanges::Skip);

@@ -49,7 +49,8 @@ pub(super) fn heap_bytes(state: &State) -> usize {
 pub(super) fn escrow(shard: &Shard, limit: &ResolvedLimit, per_key: bool) -> u64 {
     let policy = shard.keys.installed.policy(limit.policy_index);
     let size = || {
-        let value = (shard.inspect().override_count() > 0).then(|| shard.keys.override_at(limit.key, shard.stamp())).flatten();
+        let value =
+            (shard.inspect().override_count() > 0).then(|| shard.keys.override_at(limit.key, shard.stamp())).flatten();
         let base = shard.keys.effective(limit).base();
         value.map_or(base.size(), |value| base.overridden(&value).size())
     };

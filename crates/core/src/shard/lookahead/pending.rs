@@ -52,7 +52,9 @@ impl Growth {
                     let limits = &command.check().limits;
                     (limits.len(), limits.iter().filter(may_be_log).count())
                 }
-                ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), options } if options.is_empty() => (check.limits.len(), check.limits.len()),
+                ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), options } if options.is_empty() => {
+                    (check.limits.len(), check.limits.len())
+                }
                 ShardCommand::Refund { charges, .. } | ShardCommand::Settle { charges, .. } => {
                     (charges.len(), charges.len())
                 }

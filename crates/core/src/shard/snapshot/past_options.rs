@@ -11,10 +11,10 @@ use super::sections::PAST_OPTIONS;
 use crate::codec::options::{get_past_options, put_past_options};
 use crate::codec::{DecodeError, Reader};
 use crate::ids::PolicyId;
-use crate::version::ShardVersion;
 use crate::shard::Shard;
 use crate::shard::history::PolicyHistory;
 use crate::varint::put_uint;
+use crate::version::ShardVersion;
 
 /// Writes the past options of `histories`, as `version` stores them, into `section`.
 pub(super) fn write_past_options<'a>(

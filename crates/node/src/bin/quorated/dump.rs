@@ -148,7 +148,9 @@ fn summary(decoded: Result<&Payload, &String>, bytes: usize) -> String {
         Ok(Payload::Membership(membership)) => format!("membership {membership}"),
         Ok(Payload::Control(_)) => format!("control command, {bytes} bytes"),
         Ok(Payload::Shard(ShardEntry::Upgrade(version))) => format!("upgrade to version {version}"),
-        Ok(Payload::Shard(entry @ ShardEntry::Steps(_))) => format!("{}: {}, {bytes} bytes", steps_label(entry), count(entry)),
+        Ok(Payload::Shard(entry @ ShardEntry::Steps(_))) => {
+            format!("{}: {}, {bytes} bytes", steps_label(entry), count(entry))
+        }
         Ok(Payload::Shard(ShardEntry::Policies { stamp, change })) => {
             format!("policies of version {} at {}, {bytes} bytes", change.version().0, stamp.0)
         }
@@ -172,7 +174,7 @@ fn detail(decoded: Result<&Payload, &String>) -> Value {
         Ok(Payload::Blank) => json!({ "kind": "blank" }),
         Ok(Payload::Membership(membership)) => {
             let voters: Vec<u64> = membership.voter_ids().map(|node| node.0).collect();
-            let learners: Vec<u64> = membership.learner_ids().map(|node| node.0).collect();
+            let learners: Vec<u64> = membership.non_write_voter_ids().map(|node| node.0).collect();
             json!({ "kind": "membership", "voters": voters, "learners": learners })
         }
         Ok(Payload::Control(command)) => json!({ "kind": "control", "hex": hex(command) }),
@@ -219,9 +221,7 @@ fn step_detail(step: &ShardStep) -> Value {
         let (session, sequence, lowest) = (frame.session.0, frame.sequence.0, frame.lowest_unanswered.0);
         json!({ "session": session, "sequence": sequence, "lowest_unanswered": lowest })
     });
-    let command = |(place, command): &(u32, ShardCommand)| {
-        json!({ "place": place, "kind": kind(command), "command": format!("{command:?}") })
-    };
+    let command = |(place, command): &(u32, ShardCommand)| json!({ "place": place, "kind": kind(command), "command": format!("{command:?}") });
     let commands: Vec<Value> = step.group.commands.iter().map(command).collect();
     json!({ "stamp_us": step.stamp.0, "early": step.early, "frame": frame, "commands": commands })
 }
@@ -293,7 +293,8 @@ mod tests {
     #[test]
     fn each_entry_prints_as_one_line() {
         let check = || ShardCommand::Check(Check::default());
-        let batch = ShardEntry::batch(ShardVersion::FIRST, Stamp(5), [CommandList::of([check(), ShardCommand::Tick, check()])]);
+        let batch =
+            ShardEntry::batch(ShardVersion::FIRST, Stamp(5), [CommandList::of([check(), ShardCommand::Tick, check()])]);
         let mut bytes = Vec::new();
         batch.encode(&mut bytes);
         let length = bytes.len();

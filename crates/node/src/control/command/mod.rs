@@ -3,15 +3,12 @@
 //! Each command records the cluster version that it requires. A node that does not support that version must not guess:
 //! it stops applying entries with an error until it is upgraded.
 
-
 use std::fmt;
 
 use prost::Message;
-use quorate_core::{
-    Epoch, HashRange, NodeId, PolicyDef, PolicyVersion, ShardId, Stamp,
-};
+use quorate_core::{Epoch, HashRange, NodeId, PolicyDef, PolicyVersion, ShardId, Stamp};
 use quorate_proto::capabilities::Capabilities;
-use quorate_proto::convert::def_to_wire;
+use quorate_proto::convert::{Malformed, def_from_wire, def_to_wire};
 use quorate_proto::v1::{self, control_command::Command};
 
 use super::tokens::Token;
@@ -368,7 +365,15 @@ impl PutPolicies {
     /// Records the capabilities of `caller`. Those that need more than `cluster_version` are left out, so that an older
     /// cluster logs only fields that all its nodes know.
     pub(crate) fn by(self, caller: &Capabilities, cluster_version: u32) -> PutPolicies {
-        PutPolicies { capabilities: caller.usable_at(cluster_version.max(SERVING_VERSION)).map(str::to_owned).collect(), ..self }
+        PutPolicies {
+            capabilities: caller.usable_at(cluster_version.max(SERVING_VERSION)).map(str::to_owned).collect(),
+            ..self
+        }
+    }
+
+    /// Returns the policies to add or replace.
+    pub(crate) fn defs(&self) -> Result<Vec<PolicyDef>, Malformed> {
+        self.policies.iter().map(def_from_wire).collect()
     }
 
     fn to_wire(&self) -> v1::PutPolicies {

@@ -50,7 +50,7 @@ use crate::fitness::{LINK_DOWN, Ranking};
 const LINK_WARNINGS: [&str; 3] = [LINK_DOWN, "isolated", "network_unstable"];
 
 /// An action for the control group's leader to execute.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     /// Commit this command in the control group.
     Agree(ControlCommand),

@@ -3,14 +3,11 @@
 //! It uses no I/O, clock or randomness, so every node reaches the same state from the same commands. The proposer
 //! generates any secrets and cluster IDs, and passes them in the command.
 
-
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::sync;
 
 use quorate_core::{
-    Epoch, NodeId, PolicyDefs, PolicyId, PolicyVersion, Ring, RingError, RingSecret, ShardId,
-    TableSecret,
+    Epoch, NodeId, PolicyDefs, PolicyId, PolicyVersion, Ring, RingError, RingSecret, ShardId, TableSecret,
 };
 use quorate_proto::v1::{AuditEntry, RevokedCertificate};
 use quorate_tls::KeyFingerprint;
@@ -309,7 +306,7 @@ impl ControlState {
             Err(refusal) => return ControlAnswer::Refused(refusal),
         };
         let version = set.version();
-        if version > self.policies.version {
+        if version > self.policies.version() {
             self.history.push_back(PolicyRecord::new(version, put.at, &changes));
             while self.history.len() > caps::POLICY_HISTORY {
                 self.history.pop_front();
@@ -330,7 +327,7 @@ impl ControlState {
     /// # Errors
     /// Returns the reason why the change would be rejected.
     pub fn preview(&self, put: &PutPolicies) -> Result<Vec<Change>, ControlRefusal> {
-        next_policies(&self.policies.clone(), self.last_policy, put).map(|(_, _, changes)| changes)
+        next_policies(&self.policies, self.last_policy, put).map(|(_, _, changes)| changes)
     }
 }
 
@@ -359,7 +356,6 @@ pub(crate) fn check_ring(shards: &[ShardInfo]) -> Result<(), LayoutError> {
     }
     Ok(())
 }
-
 
 #[cfg(test)]
 pub(crate) mod tests;

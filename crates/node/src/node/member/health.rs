@@ -3,7 +3,6 @@
 //! Warnings and advice have a code and a remedy, and are also sent as text. `docs/cli.md` lists the
 //! codes. The disk's warnings are built by [`DiskGuard`](crate::node::disk_guard::DiskGuard).
 
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -145,7 +144,11 @@ impl RunningMember {
             let version = state.cluster_version;
             let summary = format!("it serves only from cluster version {SERVING_VERSION} on, but that is {version}");
             let obstacle = locked(&self.upgrade_obstacle);
-            NodeProblem::new(UPGRADE_PENDING, summary, obstacle.as_deref().unwrap_or("wait until it has raised the version"))
+            NodeProblem::new(
+                UPGRADE_PENDING,
+                summary,
+                obstacle.as_deref().unwrap_or("wait until it has raised the version"),
+            )
         })
     }
 

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::RunningMember;
 use super::error::MemberError;
 use crate::caps;
-use crate::control::Standing;
+use crate::control::MembershipState;
 use crate::raft::IdleHeartbeats;
 
 impl RunningMember {
@@ -140,7 +140,7 @@ impl RunningMember {
                 let newest = Arc::clone(&self.state.borrow());
                 let voters = newest.next_voters(&self.control.voters(), |node| self.control.is_ready_to_vote(node));
                 let known = now.nodes.values().chain(newest.nodes.values());
-                let here = known.filter(|node| node.standing != Standing::Joining).map(|node| node.id);
+                let here = known.filter(|node| node.standing != MembershipState::Joining).map(|node| node.id);
                 let learners = here.filter(|node| !voters.contains(node)).collect();
                 settled = self.control.change_membership(&voters, &learners).await.unwrap_or_else(|problem| {
                     tracing::debug!(

@@ -73,7 +73,10 @@ impl ActivePolicies {
 
 /// Returns the policy of each limit that the group's checks name.
 pub(super) fn checked_policies(group: &CommandList) -> impl Iterator<Item = PolicyId> {
-    let limits =
-        group.commands.iter().filter_map(|(_, command)| command.early_check()).flat_map(|command| &command.check().limits);
+    let limits = group
+        .commands
+        .iter()
+        .filter_map(|(_, command)| command.early_check())
+        .flat_map(|command| &command.check().limits);
     limits.map(|limit| limit.policy)
 }

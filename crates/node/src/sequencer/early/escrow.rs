@@ -69,7 +69,15 @@ impl Escrow {
     pub(in crate::sequencer) fn new(shard: &impl Proposer) -> Self {
         let phase = horizon(shard).map_or(Phase::Closed, |_| Phase::Forfeiting { due_at: Instant::now() });
         let (demand, active) = Default::default();
-        Escrow { phase, steps: None, handover: shard.handover(), handover_delay: None, demand, active, opened: Vec::new() }
+        Escrow {
+            phase,
+            steps: None,
+            handover: shard.handover(),
+            handover_delay: None,
+            demand,
+            active,
+            opened: Vec::new(),
+        }
     }
 
     /// Returns the steps while the escrow is open.
@@ -113,8 +121,7 @@ impl Escrow {
                 self.active.add(steps.take_active(context.now()));
                 self.active.retain(|policy| has_escrow(context, policy));
                 self.active.advance(now);
-                let has_changed =
-                    !self.active.ids().eq(self.opened.iter().copied());
+                let has_changed = !self.active.ids().eq(self.opened.iter().copied());
                 if has_changed || self.active.is_empty() {
                     return self.propose_close(context, pipeline);
                 }

@@ -163,7 +163,11 @@ const KEY: Fingerprint = Fingerprint { ring: 7, table: 7 };
 fn hit(cost: u64, limit: u64) -> ShardCommand {
     let one = Limit { policy: PolicyId(1), key: KEY, cost: Cost::new(cost).unwrap() };
     let check = Check { limits: [one].into_iter().collect(), ..Check::default() };
-    ShardCommand::from_check(check, quorate_core::CheckKind::Check, &[quorate_core::LimitOptions { limit: Some(limit), ..Default::default() }])
+    ShardCommand::from_check(
+        check,
+        quorate_core::CheckKind::Check,
+        &[quorate_core::LimitOptions { limit: Some(limit), ..Default::default() }],
+    )
 }
 
 impl Harness {

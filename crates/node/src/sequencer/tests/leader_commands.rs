@@ -20,9 +20,7 @@ async fn new_policy_set_is_proposed_once() {
     harness.settle().await;
     let installs = |fake: &FakeShard| {
         let log = &fake.inner().log;
-        let is_install = |step: &&ShardStep| {
-            matches!(&step.group.commands[0].1, ShardCommand::ChangePolicies(change) if !change.is_amendment())
-        };
+        let is_install = |step: &&ShardStep| matches!(&step.group.commands[0].1, ShardCommand::ChangePolicies(change) if !change.is_amendment());
         log.iter().flat_map(ShardEntry::steps).filter(is_install).count()
     };
     assert_eq!(

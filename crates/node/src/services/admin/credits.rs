@@ -27,7 +27,7 @@ impl<C: Cluster> Admin<C> {
             catch_up::before_read(&*self.cluster, &Access::default(), caps::CATCH_UP_TIMEOUT.min(timeout / 4)).await?;
         }
         let Some(state) = self.cluster.state() else { return Ok(()) };
-        for name in losing_credits(state.policy_defs(), put) {
+        for name in losing_credits(state.policy_defs(), put)? {
             let keys = self.keys.as_ref().ok_or_else(|| Status::unavailable("this node cannot read balances"))?;
             let call = keys.forwarder.own_call(Arc::clone(&state), deadline);
             let has_balances = Box::pin(call.has_balances(name)).await.map_err(|status| {
@@ -49,9 +49,11 @@ impl<C: Cluster> Admin<C> {
 }
 
 /// Returns the names of the policies that have `credits`, and that `put` removes or leaves without them.
-fn losing_credits<'a>(current: &'a PolicyDefs, put: &PutPolicies) -> Vec<&'a str> {
-    let mut keeps_credits: BTreeMap<String, bool> = put.defs().map(|policy| (policy.name, policy.credits)).collect();
+fn losing_credits<'a>(current: &'a PolicyDefs, put: &PutPolicies) -> Result<Vec<&'a str>, Status> {
+    let written = put.defs().map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let mut keeps_credits: BTreeMap<String, bool> =
+        written.into_iter().map(|policy| (policy.name, policy.credits)).collect();
     keeps_credits.extend(put.remove.iter().map(|name| (name.clone(), false)));
     let names = current.iter().filter(|policy| policy.credits).map(|policy| policy.name.as_str());
-    names.filter(|name| keeps_credits.get(*name).map_or(put.prune, |keeps| !keeps)).collect()
+    Ok(names.filter(|name| keeps_credits.get(*name).map_or(put.prune, |keeps| !keeps)).collect())
 }

@@ -10,8 +10,8 @@ use tonic::{Request, Response, Status};
 use super::{Admin, Cluster};
 use crate::auth::{Access, Scope};
 use crate::caps;
+use crate::control::ControlState;
 use crate::control::parts::record_to_wire;
-use crate::control::{ControlState};
 
 #[tonic::async_trait]
 impl<C: Cluster> policy_history_server::PolicyHistory for Admin<C> {

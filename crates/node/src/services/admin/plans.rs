@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::PolicyDef;
 use quorate_proto::convert::keys::check_plan_removal;
 use tokio::time::Instant;
 use tonic::Status;
@@ -23,7 +22,7 @@ impl<C: Cluster> Admin<C> {
         if removed.is_empty() {
             return Ok(());
         }
-        let written: Vec<PolicyDef> = put.defs().collect();
+        let written = put.defs().map_err(|error| Status::invalid_argument(error.to_string()))?;
         let replaced: BTreeSet<&String> = written.iter().map(|policy| &policy.name).chain(&put.remove).collect();
         let kept = state.policy_defs().iter().filter(|policy| !put.prune && !replaced.contains(&policy.name));
         for limit in kept.chain(&written).flat_map(|policy| &policy.plans) {

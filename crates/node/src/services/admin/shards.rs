@@ -11,8 +11,8 @@ use super::members::{group_name, outcome};
 use super::{Admin, Cluster};
 use crate::auth::Action;
 use crate::caps;
+use crate::control::ControlCommand;
 use crate::control::placement::growth::can_split;
-use crate::control::{ControlCommand};
 use crate::services::timeout::handler_timeout;
 
 #[tonic::async_trait]
@@ -21,6 +21,7 @@ impl<C: Cluster> shards_server::Shards for Admin<C> {
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         self.confirmed_state(&request).await?;
         let state = self.current_state(&request).await?;
+        let v1::ShardSplitRequest { shard, child } = *request.get_ref();
         let info =
             state.shard(ShardId(shard)).ok_or_else(|| Status::not_found(format!("there is no shard {shard}")))?;
         let (shard, child) = (info.id, if child == 0 { state.next_shard() } else { ShardId(child) });

@@ -38,7 +38,7 @@ pub(super) fn confine(put: PutPolicies, current: &PolicyDefs, scope: &Scope) -> 
             current.version()
         )));
     }
-    let mut written: Vec<PolicyDef> = put.defs().collect();
+    let mut written = put.defs().map_err(|error| Status::invalid_argument(error.to_string()))?;
     ensure_no_plan_is_joined(&written, current, scope)?;
     keep_shared_plans(&mut written, current, scope)?;
     let mut confined = PutPolicies {

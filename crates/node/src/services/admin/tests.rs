@@ -653,7 +653,7 @@ async fn backup_succeeds_while_one_disk_hangs() {
 #[tokio::test(start_paused = true)]
 async fn peer_calls_are_answered_and_invalid_ones_rejected() {
     let (cluster, clock) = (fake_cluster(Some(ME)), ManualClock::at(Wall(42)));
-    let ask = |kind, body| peer_calls::answer(&cluster, &clock, kind, body);
+    let ask = |kind, body| peer_calls::answer(&cluster, &clock, COMMANDS_VERSION, kind, body);
     let wall = ask(Kind::Clock, Bytes::new()).await.unwrap();
     assert_eq!(crate::clock::clock_from_wire(&wall), Some(Wall(42)));
     let status = v1::NodeStatus::decode(ask(Kind::Status, Bytes::new()).await.unwrap()).unwrap();

@@ -147,7 +147,7 @@ impl Forwarder {
         if let Ok(cluster) = cluster.to_string().parse() {
             response.metadata_mut().insert(quorate_proto::CLUSTER, cluster);
         }
-            response.metadata_mut().insert(trailers::REQUEST_IDS, MetadataValue::from_static("true"));
+        response.metadata_mut().insert(trailers::REQUEST_IDS, MetadataValue::from_static("true"));
         let freshness = if is_stale.load(Ordering::Relaxed) { Freshness::Stale } else { Freshness::Current };
         freshness.label(Ok(response))
     }

@@ -136,7 +136,7 @@ impl SplitWatch {
             }
         }
         let delays_refusals =
-            has_check && (shard.is_splitting() || shard.read(|shard| shard.has_foreign_keys()) == Some(true));
+            has_check && (shard.is_splitting() || shard.read(|shard| shard.inspect().has_foreign_keys()) == Some(true));
         let is_needed = delays_refusals || !corrections.is_empty();
         is_needed.then(|| SplitWatch {
             corrections,

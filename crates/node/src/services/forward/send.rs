@@ -88,25 +88,13 @@ pub(crate) struct Executed<A = Answer> {
 
 impl Outgoing {
     pub(crate) fn new(command: Command, safety: RetrySafety) -> Outgoing {
-        Outgoing {
-            command: Some(command),
-            safety,
-            options: Default::default(),
-            permits: Vec::new(),
-            state_of: None,
-        }
+        Outgoing { command: Some(command), safety, options: Default::default(), permits: Vec::new(), state_of: None }
     }
 
     /// Binds the record's ID to its digest, and executes nothing.
     pub(crate) fn claim(record: IdempotencyKey) -> Outgoing {
         let (options, permits) = Default::default();
-        Outgoing {
-            command: None,
-            safety: RetrySafety::Deduplicated(record),
-            options,
-            permits,
-            state_of: None,
-        }
+        Outgoing { command: None, safety: RetrySafety::Deduplicated(record), options, permits, state_of: None }
     }
 
     /// Only finds out whether the record exists: if it does, the answer is replayed.

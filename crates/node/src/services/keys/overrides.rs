@@ -13,10 +13,9 @@ use super::batch::{Audited, Batch, all_or_error};
 use super::invalid;
 use super::paging::Remaining;
 use crate::auth::{Action, Permission};
-use crate::control::{ControlState};
+use crate::control::ControlState;
+use crate::services::forward::policy_named;
 use crate::services::forward::{Changed, Served, ServiceCall, ShardLeader};
-use crate::services::forward::{policy_named};
-use crate::services::ingress::upgrading;
 use crate::services::node_command::range_to_wire;
 
 impl Batch for v1::OverrideSetRequest {
@@ -79,9 +78,8 @@ impl ServiceCall {
         validate_one: fn(&ControlState, &v1::KeyOverride) -> Result<(), Status>,
     ) -> Result<v1::OverrideSetResponse, Status> {
         check_overrides(&request.overrides, |policy| self.access.permit(Permission::Override, policy))?;
-        let validate_all = |state: &ControlState| {
-            request.overrides.iter().try_for_each(|wire| validate_one(state, wire))
-        };
+        let validate_all =
+            |state: &ControlState| request.overrides.iter().try_for_each(|wire| validate_one(state, wire));
         self.validated(validate_all).await?;
         let resolved = self.resolve_ends(request.clone()).await?;
         let written = self.write(&resolved).await?;
@@ -168,6 +166,10 @@ impl ShardLeader<'_> {
             Ok(v1::KeysReply { page, current_range: Some(range_to_wire(view.shard.arc())), ..Default::default() })
         })
     }
+}
+
+fn validate(state: &ControlState, wire: &v1::KeyOverride) -> Result<(), Status> {
+    check_override(state.policy_defs(), wire)
 }
 
 /// Describes an override for the audit log. A removal has no description.

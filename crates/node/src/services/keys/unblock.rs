@@ -14,8 +14,7 @@ impl ServiceCall {
         let v1::NamedKey { policy, key } = &request;
         self.access.permit(Permission::Reset, policy)?;
         check_key(key)?;
-        self.validated(|state| policy_named(state, policy).map(drop))
-            .await?;
+        self.validated(|state| policy_named(state, policy).map(drop)).await?;
         let call = keys_call::Call::Unblock(request.clone());
         let written = self.write_one(key, call, |reply| reply.unblocked).await?;
         if written.had_lost_attempt || written.change.as_ref().is_ok_and(|it| it.was_blocked) {

@@ -8,7 +8,6 @@ use quorate_proto::convert::keys::check_units;
 use quorate_proto::convert::limits::{self, from_us};
 use quorate_proto::v1;
 use quorate_proto::v1::handle_contents::Kind;
-use quorate_proto::v1::node_command::Command;
 use tonic::Status;
 
 use super::multi_shard::Outcome;

@@ -26,7 +26,7 @@ use tonic::Status;
 
 use crate::auth::secret::sign;
 use crate::caps;
-use crate::control::{ControlState};
+use crate::control::ControlState;
 use crate::random::Random;
 use crate::services::forward::errors::charged;
 use crate::services::forward::{Denials, Executed, Outgoing, RecordState, RetrySafety, ServiceCall};

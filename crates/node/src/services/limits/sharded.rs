@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 
 use super::records::CallId;
 use crate::auth::Permission;
-use crate::control::{ControlState};
+use crate::control::ControlState;
 use crate::services::forward::errors::{charged, mismatch};
 use crate::services::forward::{
     Denials, Executed, Outgoing, RecordState, Repeat, RetrySafety, ServiceCall, policy_named,
@@ -218,9 +218,7 @@ impl ServiceCall {
         names: impl Iterator<Item = &str> + Clone,
         key: Option<CallId>,
     ) -> Result<Option<Status>, Status> {
-        let find = |state: &ControlState| {
-            names.clone().try_for_each(|name| policy_named(state, name).map(drop))
-        };
+        let find = |state: &ControlState| names.clone().try_for_each(|name| policy_named(state, name).map(drop));
         match (self.validated(find).await, key) {
             (Ok(()), _) => Ok(None),
             (Err(status), Some(key)) if status.code() == Code::NotFound && self.is_claimed(key).await? => {

@@ -6,7 +6,6 @@
 //! reconnect to another node. A client that accepts differences gets only those. A client gets a placeholder for each
 //! policy that needs a capability which it lacks.
 
-
 mod pacer;
 mod policy_sets;
 #[cfg(test)]
@@ -231,4 +230,3 @@ pub async fn publish_topology(
         tokio::time::sleep(caps::TOPOLOGY_DEBOUNCE).await;
     }
 }
-

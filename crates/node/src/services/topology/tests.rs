@@ -35,7 +35,7 @@ async fn changes_in_quick_succession_are_merged() {
     let build = move || {
         let epoch = source.load(Ordering::Relaxed);
         let topology = v1::TopologyUpdate { epoch, ..Default::default() };
-        (epoch > 0).then(|| TopologySnapshot { topology, policies: Arc::default() })
+        (epoch > 0).then(|| TopologySnapshot { topology, policies: Default::default() })
     };
     let task = tokio::spawn(publish_topology(changes, build, sender));
     topology.wait_for(Option::is_some).await.unwrap();

@@ -177,7 +177,6 @@ impl Transport for TonicPeers {
     }
 }
 
-
 #[cfg(test)]
 mod tests {
     use super::*;

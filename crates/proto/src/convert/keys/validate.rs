@@ -107,10 +107,7 @@ pub fn check_overrides(
 }
 
 /// Checks an override against its policy.
-pub fn check_override(
-    policies: &PolicyDefs,
-    wire: &v1::KeyOverride,
-) -> Result<(), Status> {
+pub fn check_override(policies: &PolicyDefs, wire: &v1::KeyOverride) -> Result<(), Status> {
     let policy = policy_named(policies, &wire.policy)?;
     let value = override_from_wire(wire).map_err(|problem| invalid_override(wire, problem))?;
     if policy.excludes_override(&value) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_core::{Assign, Cursor, Fingerprint, KeyStatus, PolicyDef, PolicyId, RingSecret, Shard, ShardCommand};
-use quorate_core::{KeyBooks, ResetTotal, Stamp, TableSecret, WindowUsage};
+use quorate_core::{Billing, KeyBooks, ResetTotal, Stamp, TableSecret, WindowUsage};
 
 use crate::convert::{Malformed, assignment_to_wire, key_report_to_wire, override_from_wire, override_to_wire};
 use crate::convert::{selects_usage, subscription_to_wire};
@@ -105,7 +105,8 @@ impl ShardView<'_> {
 
     /// Returns a key's ended windows, and then its running one.
     pub fn key_usage(&self, policy: &PolicyDef, key: &str) -> Vec<v1::WindowUsage> {
-        let windows = self.shard.billing().key_usage(self.now, policy.id, self.fingerprint(policy.id, key), key.as_bytes());
+        let windows =
+            self.shard.billing().key_usage(self.now, policy.id, self.fingerprint(policy.id, key), key.as_bytes());
         windows.iter().flatten().map(|window| usage_to_wire(window, policy)).collect()
     }
 

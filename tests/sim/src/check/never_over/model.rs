@@ -2,9 +2,9 @@
 
 use std::collections::{HashMap, HashSet};
 
-use quorate_core::{CheckKind, 
-    Charge, Check, Cost, Erase, Fingerprint, Limit, LimitOptions, Mode, PolicyDef, PolicyDefs, PolicyId, Position,
-    Receipt, ShardCommand, ShardVersion,
+use quorate_core::{
+    Charge, Check, CheckKind, Cost, Erase, Fingerprint, Limit, LimitOptions, Mode, PolicyDef, PolicyDefs, PolicyId,
+    Position, Receipt, ShardCommand, ShardVersion,
 };
 use quorate_law::{Key, Rule, Time};
 
@@ -254,7 +254,11 @@ impl Model {
         receipt: &Receipt,
         key_space: &KeySpace,
     ) -> CheckResult {
-        let (ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. }) = command else { return Ok(()) };
+        let (ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. }) =
+            command
+        else {
+            return Ok(());
+        };
         let requested = self.requested_limits(op, receipt, key_space);
         let logged = |at| LimitOptions { window: None, ..options.get(at).copied().unwrap_or_default() };
         if check.limits[..] == requested.0[..] && (0..check.limits.len()).map(logged).eq(requested.1.iter().copied()) {

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Charge, Decision, Error, Reservation};
+use quorate_client::{Amounts, Charge, Decision, Error, Reservation};
 use quorate_proto::v1::limits_server::Limits;
 use quorate_proto::v1::requests_server::Requests;
 use quorate_proto::{trailers, v1};
@@ -233,7 +233,9 @@ impl Caller {
         let units = actual[at] as i64 - cost as i64;
         let changed = match handle {
             Handle::Charge(charge) => self.door.client.refund(charge).deadline(CLIENT_TIMEOUT).await,
-            Handle::Reservation(reserved) => reserved.settle_each(&actual).deadline(CLIENT_TIMEOUT).await,
+            Handle::Reservation(reserved) => {
+                reserved.settle_with(Amounts::list(&actual)).deadline(CLIENT_TIMEOUT).await
+            }
             Handle::Text(handle) => {
                 let spend = move |to: Attempt| async move {
                     let service = to.node.limits();

@@ -15,7 +15,7 @@ impl AdminCall<'_> {
             if let Some(lifetime) = wire.lifetime_us.take() {
                 wire.until_us = Some(self.state.clock.stamp().0.saturating_add(lifetime));
             }
-            keys::check_override(&self.state.policies, wire, || Ok(()))?;
+            keys::check_override(&self.state.policies, wire)?;
         }
         let changes = Vec::from_iter(overrides.into_iter().map(|wire| self.change_override(wire, request)));
         Ok(v1::OverrideSetResponse { changes: changes.into_iter().collect::<Reply<_>>()? })
@@ -94,7 +94,7 @@ impl AdminCall<'_> {
     pub(super) fn erase(&mut self, request: &v1::EraseRequest) -> Reply<v1::EraseResponse> {
         let view = self.owner(&request.key)?;
         let command = Erase::new(&RING, &TABLE, &request.key).with_force(request.force);
-        let erased = view.shard.erasure(view.now, &command).map_err(refused)?;
+        let erased = view.shard.billing().erasure(view.now, &command).map_err(refused)?;
         let is_new = request.dry_run || self.change_once(&request.key, command.into())?.1;
         Ok(if is_new { erased.into() } else { v1::EraseResponse::default() })
     }

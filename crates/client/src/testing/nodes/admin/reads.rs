@@ -40,7 +40,7 @@ impl AdminCall<'_> {
     pub(super) fn get_credits(&mut self, v1::NamedKey { policy, key }: &v1::NamedKey) -> Reply<v1::KeyCredits> {
         let policy = keys::policy_with_credits(&self.state.policies, policy)?.id;
         let view = self.owner(key)?;
-        let credits = view.shard.key_credits(view.now, policy, view.fingerprint(policy, key), key);
+        let credits = view.shard.billing().key_credits(view.now, policy, view.fingerprint(policy, key), key);
         credits.map(Into::into).ok_or_else(mismatch)
     }
 

@@ -213,7 +213,12 @@ impl ClusterState {
 
     fn has_lost_permit(&self, &Decided { key, answer, receipt, .. }: &Decided<'_>) -> bool {
         let counts = || {
-            self.fake_shard(key.ring)?.shard.permit_counts(self.clock.stamp(), receipt.position(), answer.policy, key)
+            self.fake_shard(key.ring)?.shard.inspect().permit_counts(
+                self.clock.stamp(),
+                receipt.position(),
+                answer.policy,
+                key,
+            )
         };
         answer.charged && !answer.shadow && self.is_concurrency(answer.policy) && counts() != Some(true)
     }

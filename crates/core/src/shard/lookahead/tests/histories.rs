@@ -40,8 +40,10 @@ fn random(draws: &mut (u64, u64), below: u64) -> u64 {
 
 /// Returns the charges of a check's answer.
 fn charges(command: &ShardCommand, answer: &Answer) -> Vec<Charge> {
-    let (ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. }, Answer::Decision(decision)) =
-        (command, answer)
+    let (
+        ShardCommand::Check(check) | ShardCommand::GeneralCheck { check, kind: CheckKind::Reserve(_), .. },
+        Answer::Decision(decision),
+    ) = (command, answer)
     else {
         return Vec::new();
     };
@@ -134,7 +136,11 @@ impl History {
         if let Answer::SessionOpened(session) = answer {
             self.sessions.push((*session, 0));
         } else if !charges.is_empty() {
-            self.grants.push(Grant { receipt, charges, is_reserved: matches!(command, ShardCommand::GeneralCheck { kind: CheckKind::Reserve(_), .. }) });
+            self.grants.push(Grant {
+                receipt,
+                charges,
+                is_reserved: matches!(command, ShardCommand::GeneralCheck { kind: CheckKind::Reserve(_), .. }),
+            });
         }
     }
 

@@ -142,5 +142,4 @@ mod tests {
         algorithms.dedup();
         assert_eq!(algorithms, ["fixed_window", "leaky_bucket", "sliding_counter", "sliding_log", "token_bucket"]);
     }
-
 }

@@ -197,7 +197,8 @@ impl Leader {
     fn applied_remaining(&self, key: u64) -> u64 {
         let state = &self.fake.inner().state;
         let too_costly = check_of(ESCROWED, key, LIMIT + 1);
-        state.deny_from_state(state.stamp(), None, quorate_core::CheckCommand::plain(&too_costly), 0).unwrap().limits[0].remaining
+        state.deny_from_state(state.stamp(), None, quorate_core::CheckCommand::plain(&too_costly), 0).unwrap().limits[0]
+            .remaining
     }
 
     fn waits(&self, reason: &str) -> u64 {

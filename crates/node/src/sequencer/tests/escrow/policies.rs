@@ -27,7 +27,7 @@ impl Leader {
         self.fail_over().await;
         self.run(700).await;
         let state = &self.fake.inner().state;
-        let status = |policy| state.key_status(state.stamp(), policy, fingerprint(0)).unwrap();
+        let status = |policy| state.inspect().key_status(state.stamp(), policy, fingerprint(0)).unwrap();
         [ESCROWED, ALSO_ESCROWED].map(|policy| LIMIT - status(policy).remaining)
     }
 }

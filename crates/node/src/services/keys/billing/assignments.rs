@@ -9,7 +9,7 @@ use tonic::Status;
 
 use crate::auth::{Action, Scope};
 use crate::services::forward::{Changed, Served, ServiceCall, ShardLeader};
-use crate::services::ingress::{error};
+use crate::services::ingress::error;
 use crate::services::keys::batch::{Audited, Batch, Written, all_or_error};
 use crate::services::keys::invalid;
 use crate::services::node_command::ensure_owned;
@@ -120,7 +120,7 @@ impl ShardLeader<'_> {
             let foreseen = if result.ignored { &result.previous } else { &result.current };
             let committed = || {
                 self.read(|view| match view.shard.arc().contains(hash) {
-                    true => Ok(Some(subscription_to_wire(&view.shard.subscription(view.now, command)))),
+                    true => Ok(Some(subscription_to_wire(&view.shard.billing().subscription(view.now, command)))),
                     false => Ok(foreseen.clone()),
                 })
             };
@@ -144,7 +144,7 @@ impl ShardLeader<'_> {
 /// Fails unless the shard owns the key of `command`, and `may_leave` accepts its present and its scheduled plan.
 pub(super) fn ensure_may_change(shard: &Shard, command: &Assign, may_leave: impl Fn(&str) -> bool) -> Served<()> {
     ensure_owned(shard, Some(command.ring_hash()))?;
-    if !shard.subscription(shard.stamp(), command).plans().all(may_leave) {
+    if !shard.billing().subscription(shard.stamp(), command).plans().all(may_leave) {
         let problem = format!("permission denied: key {:?} has a plan outside your policy patterns", command.key());
         return Err(error(ErrorCode::Forbidden, problem));
     }

@@ -10,7 +10,7 @@ use tonic::Status;
 use super::assignments::time;
 use super::credit_log;
 use crate::auth::Action;
-use crate::control::{ControlState};
+use crate::control::ControlState;
 use crate::services::forward::errors::{charged, mismatch};
 use crate::services::forward::{Repeat, Served, ServiceCall, ShardLeader};
 use crate::services::keys::batch::Audited;
@@ -69,7 +69,7 @@ impl ServiceCall {
         request: v1::CreditsListRequest,
     ) -> Result<v1::CreditsListResponse, Status> {
         self.access.permit_policy(&request.policy)?;
-        self.validated(|state| ensure_credits(state, &request.policy, request.with_lots)).await?;
+        self.validated(|state| ensure_credits(state, &request.policy)).await?;
         let mut remaining = Remaining::from_token(request.page_token.as_bytes())?;
         let part =
             v1::CreditsListRequest { page_size: page_size(request.page_size), page_token: String::new(), ..request };
@@ -126,7 +126,7 @@ impl ShardLeader<'_> {
         let (key, is_add) = (self.fingerprint(policy, &request.key), change.units.is_some());
         let answer = self.change_one(ShardCommand::credit(policy, key, change)).await?;
         // The change is made, so a read that fails, as after a split, must not report an error.
-        let expiry = || self.read(|view| Ok(view.shard.lot_expiry(policy, key, &request.id))).ok().flatten();
+        let expiry = || self.read(|view| Ok(view.shard.billing().lot_expiry(policy, key, &request.id))).ok().flatten();
         let lot_expires_us = is_add.then(expiry).flatten().map(|at| at.0);
         Ok(v1::KeysReply { credited: answer.credited().map(Into::into), lot_expires_us, ..Default::default() })
     }
@@ -135,7 +135,7 @@ impl ShardLeader<'_> {
         self.tick().await?;
         self.read_key(key, |view| {
             let policy = still_with_credits(view.shard.policy_defs(), policy)?.id;
-            let credits = view.shard.key_credits(view.now, policy, view.fingerprint(policy, key), key);
+            let credits = view.shard.billing().key_credits(view.now, policy, view.fingerprint(policy, key), key);
             Ok(v1::KeysReply { credits: Vec::from_iter(credits.map(v1::KeyCredits::from)), ..Default::default() })
         })
     }

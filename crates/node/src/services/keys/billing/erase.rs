@@ -122,7 +122,8 @@ impl ShardLeader<'_> {
         let command = Erase::new(&self.state.ring_secret(), &self.state.table_secret(), &request.key);
         let command = command.with_force(request.force).with_patterns(&self.request.patterns);
         self.tick().await?;
-        let mut erased = self.read(|view| view.shard.erasure(view.now, &command).map_err(|it| refusal_to_wire(&it)))?;
+        let mut erased =
+            self.read(|view| view.shard.billing().erasure(view.now, &command).map_err(|it| refusal_to_wire(&it)))?;
         if !request.dry_run {
             let changed = self.submit_one(command.into()).await?;
             match changed.answer {
@@ -139,7 +140,7 @@ impl ShardLeader<'_> {
 
     /// Fails temporarily while the shard may hold keys with the ring hash `hash`, which another shard owns.
     pub(crate) fn ensure_swept(&self, hash: u64) -> Served {
-        if self.read(|view| Ok(view.shard.has_foreign_keys() || view.shard.arc().contains(hash)))? {
+        if self.read(|view| Ok(view.shard.inspect().has_foreign_keys() || view.shard.arc().contains(hash)))? {
             return Err(error(ErrorCode::Unavailable, "it is still dropping the keys that a split has moved"));
         }
         Ok(v1::KeysReply::default())

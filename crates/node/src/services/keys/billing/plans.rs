@@ -80,8 +80,7 @@ impl ServiceCall {
     /// Fails unless all of `names` exist, and the caller may use them.
     pub(in crate::services::keys) async fn permit_plans(&mut self, names: BTreeSet<&str>) -> Result<(), Status> {
         let names = Vec::from_iter(names);
-        self.validated(|state| check_plans(state.policy_defs(), &names))
-            .await?;
+        self.validated(|state| check_plans(state.policy_defs(), &names)).await?;
         let mut policies = names.iter().flat_map(|name| self.state.policy_defs().plan(name));
         policies.try_for_each(|(policy, _)| self.access.permit_policy(&policy.name))
     }

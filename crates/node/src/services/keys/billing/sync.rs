@@ -15,7 +15,7 @@ use crate::services::keys::invalid;
 
 impl ServiceCall {
     pub(in crate::services::keys) async fn plan_revision(
-        mut self,
+        self,
         request: v1::PlanRevisionRequest,
     ) -> Result<v1::PlanRevisionResponse, Status> {
         check_key(&request.key)?;

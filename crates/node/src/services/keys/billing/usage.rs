@@ -8,7 +8,7 @@ use quorate_proto::convert::keys::{check_key, check_plans, page_size, policy_wit
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
-use crate::control::{ControlState};
+use crate::control::ControlState;
 use crate::services::forward::{Repeat, Served, ServiceCall, ShardLeader};
 use crate::services::keys::invalid;
 use crate::services::keys::paging::Remaining;

@@ -228,7 +228,7 @@ impl MemoryCluster {
         self.world()
             .shards
             .iter()
-            .map(Shard::idempotency_usage)
+            .map(|shard| shard.inspect().idempotency_usage())
             .flat_map(|usage| [usage.key_bytes, usage.handle_bytes])
             .collect()
     }
@@ -246,7 +246,8 @@ impl MemoryCluster {
     pub(super) fn totals(&self, policy: &str, key: &str) -> Vec<u64> {
         let world = self.world();
         let policy = world.state.policy_defs().named(policy).unwrap().id;
-        let windows = world.shards[0].key_usage(world.now, policy, world.fingerprint(policy, key.as_bytes()), b"");
+        let windows =
+            world.shards[0].billing().key_usage(world.now, policy, world.fingerprint(policy, key.as_bytes()), b"");
         windows.unwrap().iter().map(|window| window.used).collect()
     }
 
@@ -256,7 +257,7 @@ impl MemoryCluster {
         let policy = world.state.policy_defs().named(policy).unwrap().id;
         let key = world.fingerprint(policy, key.as_bytes());
         let shard = world.shards.iter().find(|shard| shard.arc().contains(key.ring)).unwrap();
-        let status = shard.key_status(world.now, policy, key).unwrap();
+        let status = shard.inspect().key_status(world.now, policy, key).unwrap();
         status.limit - status.remaining
     }
 }
@@ -279,7 +280,7 @@ impl World {
         };
         self.index += 1;
         let (shard, index) = (&mut self.shards[shard.0 as usize - 1], Index(self.index));
-        let record = node_command::Record::of(command, home, shard.id(), shard.version()).unwrap();
+        let record = node_command::Record::of(command, home).unwrap();
         let unpacked = record.wrap(unpacked).unwrap();
         let entry = ShardEntry::batch(shard.version(), self.now, [CommandList::new(None, unpacked)]);
         let results = shard.apply_log_entry(Term(1), index, &entry, true).unwrap().groups.remove(0);
