@@ -21,7 +21,7 @@ use crate::{caps, platform};
 const MIB: u64 = 1 << 20;
 
 /// Returns the memory available to this process in bytes: the machine's memory, or its cgroup limit if that is lower.
-pub fn available_bytes() -> u64 {
+pub(crate) fn available_bytes() -> u64 {
     platform::memory_bytes()
 }
 
@@ -29,14 +29,14 @@ pub fn available_bytes() -> u64 {
 ///
 /// The default is half of the memory; the rest is for open calls, the log, and copies made while snapshots are written
 /// or installed. It is rounded down so that machines of nearly equal size get the same value.
-pub fn default_state_bytes(memory: u64) -> u64 {
+pub(crate) fn default_state_bytes(memory: u64) -> u64 {
     let half = (memory / 2).max(1);
     let step = 1_u64 << half.ilog2().saturating_sub(2);
     half / step * step
 }
 
 /// Returns whether a shard state of `state_bytes` would leave less than a quarter of `memory` for everything else.
-pub fn lacks_headroom(memory: u64, state_bytes: u64) -> bool {
+pub(crate) fn lacks_headroom(memory: u64, state_bytes: u64) -> bool {
     state_bytes > memory / 4 * 3
 }
 
@@ -73,15 +73,7 @@ impl Buffers {
 
 /// Returns the problem `memory_low` if a node with these settings may need more than `memory` bytes under load.
 /// `shards` is the cluster's shard count, or `None` for [`caps::SHARDS_ASSUMED`].
-///
-/// ```
-/// use quorate_node::{memory, settings::Settings};
-///
-/// let settings = Settings::in_dir("quorate-data");
-/// assert!(memory::shortfall(&settings, 256 << 20, None).is_some());
-/// assert!(memory::shortfall(&settings, 4 << 30, None).is_none());
-/// ```
-pub fn shortfall(settings: &Settings, memory: u64, shards: Option<usize>) -> Option<NodeProblem> {
+pub(crate) fn shortfall(settings: &Settings, memory: u64, shards: Option<usize>) -> Option<NodeProblem> {
     let shards = shards.map_or(u64::from(caps::SHARDS_ASSUMED), |shards| shards as u64);
     let buffers = Buffers::of(settings, shards);
     let state_bytes = settings.memory.state_bytes.unwrap_or_else(|| default_state_bytes(memory));
@@ -157,7 +149,7 @@ fn shard_bytes(state_bytes: u64, state: &ControlState, shard: ShardId) -> Option
 }
 
 /// Returns the capacity of each shard if `shards` shards share a budget of `state_bytes`.
-pub fn bounds(state_bytes: u64, shards: usize) -> Bounds {
+pub(crate) fn bounds(state_bytes: u64, shards: usize) -> Bounds {
     let (part, most) = (state_bytes / shards.max(1) as u64, Bounds::default());
     let session_bytes = (part / 8).clamp(caps::SESSION_MIN_BYTES, most.session_bytes);
     Bounds {

@@ -21,7 +21,7 @@ use crate::caps;
 use crate::mutex::locked;
 use crate::settings::{Auth, SecuritySettings};
 
-pub use quorate_tls::Error as TlsError;
+pub(crate) use quorate_tls::Error as TlsError;
 
 /// The certificates that the other end of a connection presented, starting with its own.
 pub(crate) type Chain = Vec<CertificateDer<'static>>;

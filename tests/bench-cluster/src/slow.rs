@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate_node::disk::{Device, Disk, File, Files, Job, Space};
-use quorate_node::node::{Environment, Node};
-use quorate_node::server;
-use quorate_node::settings::{Config, Settings};
-use quorate_node::tls::NodeTls;
+use quorate_node::internals::disk::{Device, Disk, File, Files, Job, Space};
+use quorate_node::internals::node::{Environment, Node};
+use quorate_node::internals::server;
+use quorate_node::internals::settings::{Config, Settings};
+use quorate_node::internals::tls::NodeTls;
 use tokio::net::TcpListener;
 
 /// Arguments of the hidden `node` subcommand.

@@ -15,5 +15,7 @@ mod restore;
 mod salvage;
 
 pub use contents::Contents;
-pub use restore::{RestoreOptions, Restored, planned, restore};
-pub use salvage::{Salvage, Salvaged};
+pub use restore::{RestoreOptions, restore};
+pub(crate) use restore::{Restored, planned};
+pub use salvage::{Salvage};
+pub(crate) use salvage::{Salvaged};

@@ -23,17 +23,6 @@ use crate::services::correction_id;
 use crate::settings::is_zone;
 
 /// The layout of the cluster that a backup is restored into. All fields except `me` must be the same on every node.
-///
-/// ```
-/// use quorate_node::backup::RestoreOptions;
-/// let plan = RestoreOptions {
-///     members: vec!["a:7600".into(), "b:7600".into(), "c:7600".into()],
-///     me: "b:7600".into(),
-///     token: "2026-12-10, after the fire".into(),
-///     ..RestoreOptions::default()
-/// };
-/// assert!(plan.name.is_none());
-/// ```
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
     /// `host:port` of every node, in node ID order.
@@ -156,7 +145,7 @@ fn carry_spent_handles(
 ///
 /// # Errors
 /// Returns a message if the plan is invalid.
-pub fn planned(contents: &Contents, plan: &RestoreOptions) -> Result<Identity, String> {
+pub(crate) fn planned(contents: &Contents, plan: &RestoreOptions) -> Result<Identity, String> {
     let (node, state) = check(contents, plan).map_err(|error| error.to_string())?;
     Ok(Identity { cluster: state.cluster(), node })
 }

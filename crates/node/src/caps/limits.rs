@@ -6,23 +6,23 @@ use quorate_core::Micros;
 use quorate_proto::convert::limits;
 
 /// Maximum size of a request, in bytes.
-pub const LIMITS_MESSAGE_BYTES: usize = 64 << 10;
+pub(crate) const LIMITS_MESSAGE_BYTES: usize = 64 << 10;
 /// Default time to live of a reservation.
-pub const RESERVATION_TTL: Micros = limits::RESERVATION_TTL;
+pub(crate) const RESERVATION_TTL: Micros = limits::RESERVATION_TTL;
 /// Lifetime of a check's handle. It is short, because a shard remembers a spent handle until it expires.
-pub const REFUND_HANDLE_TTL: Micros = limits::REFUND_HANDLE_TTL;
+pub(crate) const REFUND_HANDLE_TTL: Micros = limits::REFUND_HANDLE_TTL;
 /// The time by which a handle outlives its permits' `ttl`.
-pub const PERMIT_HANDLE_GRACE: Micros = limits::PERMIT_HANDLE_GRACE;
+pub(crate) const PERMIT_HANDLE_GRACE: Micros = limits::PERMIT_HANDLE_GRACE;
 /// The time that a shard remembers the answer to a release.
-pub const RELEASE_RECORD_TTL: Micros = Micros(600_000_000);
+pub(crate) const RELEASE_RECORD_TTL: Micros = Micros(600_000_000);
 /// The time by which the records of a call's steps outlive its idempotency key, so that a call in progress can finish.
-pub const STEP_RECORD_GRACE: Micros = Micros(60_000_000);
+pub(crate) const STEP_RECORD_GRACE: Micros = Micros(60_000_000);
 /// The time that a node tries to refund the parts of a check that was not granted, after the call's deadline.
-pub const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time that a node tries to move the records of a denied call to their quota.
 pub(crate) const RECLASSIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of times that a check on several shards is started under one idempotency key.
-pub const CHECK_ROUNDS: u8 = 8;
+pub(crate) const CHECK_ROUNDS: u8 = 8;
 
 const _: () =
     assert!(super::admin::ADMIN_TIMEOUT.as_micros() + ROLLBACK_TIMEOUT.as_micros() < STEP_RECORD_GRACE.0 as u128);

@@ -13,15 +13,15 @@ pub const MEMORY_BYTES_PER_KEY: u64 = 100;
 pub const SESSION_MIN_BYTES: u64 = 1 << 20;
 /// Bytes of a shard's session budget per session of capacity. An empty session takes 192. A client has one session on
 /// each shard that it uses.
-pub const MEMORY_BYTES_PER_SESSION: u64 = 256;
+pub(crate) const MEMORY_BYTES_PER_SESSION: u64 = 256;
 /// Memory that a node uses before it holds any key or serves any call, rounded up.
-pub const MEMORY_IDLE_BYTES: u64 = 32 << 20;
+pub(crate) const MEMORY_IDLE_BYTES: u64 = 32 << 20;
 /// Memory that a typical command uses while it waits in its shard's queue.
-pub const MEMORY_BYTES_PER_QUEUED_COMMAND: usize = 128;
+pub(crate) const MEMORY_BYTES_PER_QUEUED_COMMAND: usize = 128;
 /// Interval at which a node makes its allocator return freed memory to the system.
-pub const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(2);
 /// A size for which the allocator takes a block of its own from the system's memory, and gives it back when freed.
-pub const MEMORY_LARGE_BLOCK_BYTES: usize = 8 << 20;
+pub(crate) const MEMORY_LARGE_BLOCK_BYTES: usize = 8 << 20;
 /// Percentage of its share at or above which a policy or principal is reported as nearly full.
 pub(crate) const SHARE_NEARLY_FULL_PERCENT: u64 = 80;
 /// Time for which a node reports that a policy or principal got no more memory.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Maximum number of shards that move at once. A move copies the shard to its new replica while the existing replicas
 /// keep serving.
-pub const CONCURRENT_MOVES: usize = 2;
+pub(crate) const CONCURRENT_MOVES: usize = 2;
 /// Minimum uptime of a node before the rebalancer transfers leaderships to it.
 pub const LEADER_MIN_UPTIME: Duration = Duration::from_secs(5);
 /// Maximum of the uptime that a node needs for that after repeated crashes, each of which doubles it.
@@ -67,16 +67,16 @@ pub(crate) const UNWRITTEN_SNAPSHOT_DELAY: Duration = Duration::from_millis(100)
 /// Interval at which the control group's leader checks the placement of replicas and leaderships.
 pub const REBALANCE_INTERVAL: Duration = Duration::from_secs(3);
 /// Replaces [`REBALANCE_INTERVAL`] while a move is in progress.
-pub const REBALANCE_ACTIVE_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const REBALANCE_ACTIVE_INTERVAL: Duration = Duration::from_millis(250);
 /// A new leader of the control group waits this long before it publishes a client count, so that clients of a failed
 /// node have reconnected to another.
-pub const CLIENT_RECONNECT_GRACE: Duration = Duration::from_secs(5);
+pub(crate) const CLIENT_RECONNECT_GRACE: Duration = Duration::from_secs(5);
 /// Interval at which a member checks whether another process runs with its node ID.
-pub const DUPLICATE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const DUPLICATE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for a group's leader to add or remove replicas.
-pub const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a removed node stays a learner of the control group, so that it learns of its removal.
-pub const REMOVAL_GRACE: Duration = Duration::from_secs(1);
+pub(crate) const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 /// A member that receives no call from another member for this long asks the cluster whether it is still a member.
 pub const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 

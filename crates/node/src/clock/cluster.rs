@@ -14,11 +14,11 @@ use crate::caps;
 use crate::mutex::locked;
 
 /// A function that queries another node's wall clock. It yields `None` if the node does not respond in time.
-pub type ClockQuery = dyn Fn(NodeId) -> BoxFuture<'static, Option<Wall>> + Send + Sync;
+pub(crate) type ClockQuery = dyn Fn(NodeId) -> BoxFuture<'static, Option<Wall>> + Send + Sync;
 
 /// The state of this node's clock, for status reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClockStatus {
+pub(crate) struct ClockStatus {
     /// This node's wall clock minus the cluster clock, in microseconds.
     pub own_offset_us: i64,
     /// The current estimate of the cluster clock.
@@ -27,7 +27,7 @@ pub struct ClockStatus {
 
 /// This node's estimate of the cluster clock. Clones share the same state.
 #[derive(Clone, Debug)]
-pub struct ClusterClock {
+pub(crate) struct ClusterClock {
     clock: Arc<dyn Clock>,
     estimator: Arc<Mutex<Estimator>>,
     published: watch::Sender<Published>,
@@ -44,7 +44,7 @@ struct Published {
 
 impl ClusterClock {
     /// Creates the cluster clock of node `me`, with no known voters.
-    pub fn new(me: NodeId, clock: Arc<dyn Clock>) -> ClusterClock {
+    pub(crate) fn new(me: NodeId, clock: Arc<dyn Clock>) -> ClusterClock {
         let estimator = Estimator::new(me, clock.monotonic(), clock.wall());
         let published = watch::Sender::new(Published { estimate: estimator.current(), paused: Micros(0) });
         ClusterClock { clock, estimator: Arc::new(Mutex::new(estimator)), published, steps: watch::Sender::default() }
@@ -56,7 +56,7 @@ impl ClusterClock {
     }
 
     /// Returns the local monotonic time and the current estimate.
-    pub fn read(&self) -> (Monotonic, Estimate) {
+    pub(crate) fn read(&self) -> (Monotonic, Estimate) {
         let (now, estimate, _) = self.read_with_pauses();
         (now, estimate)
     }
@@ -69,7 +69,7 @@ impl ClusterClock {
     }
 
     /// Returns the current cluster time, without slewing.
-    pub fn now(&self) -> Stamp {
+    pub(crate) fn now(&self) -> Stamp {
         let (now, estimate) = self.read();
         estimate.at(now)
     }
@@ -88,13 +88,13 @@ impl ClusterClock {
 
     /// Waits until a majority of the voters' clocks have been sampled. Nothing may be stamped before that, because this
     /// node's own clock may be wrong.
-    pub async fn trusted(&self) {
+    pub(crate) async fn trusted(&self) {
         // `wait_for` cannot fail, because `self` owns the sender.
         let _ = self.published.subscribe().wait_for(|published| published.estimate.trusted).await;
     }
 
     /// Returns the clock's state for the node's status report.
-    pub fn status(&self) -> ClockStatus {
+    pub(crate) fn status(&self) -> ClockStatus {
         let (now, estimate) = self.read();
         let own = self.clock.wall().0.saturating_sub(now.0);
         ClockStatus { own_offset_us: own.saturating_sub(estimate.offset), estimate }
@@ -102,7 +102,7 @@ impl ClusterClock {
 
     /// Returns a warning for the operator if `last`, the latest stamp of a shard that this node leads, is far ahead of
     /// the cluster clock.
-    pub fn advice(&self, last: Stamp) -> Option<String> {
+    pub(crate) fn advice(&self, last: Stamp) -> Option<String> {
         self.time_ahead_problem(last).map(|problem| problem.to_string())
     }
 
@@ -124,14 +124,14 @@ impl ClusterClock {
     }
 
     /// Sets the voters of the control group, whose clocks determine the cluster time.
-    pub fn set_voters(&self, voters: Vec<NodeId>) {
+    pub(crate) fn set_voters(&self, voters: Vec<NodeId>) {
         locked(&self.estimator).set_voters(voters);
         self.update_estimate();
     }
 
     /// Records a stamp found in a shard's log. If the sampled clocks disagree, the stamp serves as a lower bound for
     /// the current time.
-    pub fn observe_stamp(&self, stamp: Stamp) {
+    pub(crate) fn observe_stamp(&self, stamp: Stamp) {
         locked(&self.estimator).observe_stamp(self.clock.monotonic(), stamp);
         self.update_estimate();
     }
@@ -209,7 +209,7 @@ impl ClusterClock {
     }
 
     /// Samples all other voters' clocks concurrently, then updates the estimate.
-    pub async fn sample(&self, query: &ClockQuery) {
+    pub(crate) async fn sample(&self, query: &ClockQuery) {
         let others: Vec<NodeId> = locked(&self.estimator).others().collect();
         let asked = others.into_iter().map(|node| async move {
             let asked = self.clock.monotonic();
@@ -225,7 +225,7 @@ impl ClusterClock {
 
 /// Periodically samples the clocks of the control group's current and incoming voters: frequently until a majority has
 /// responded once, then about once per second. Returns when the sender of `incoming` is dropped.
-pub async fn run_sampler(
+pub(crate) async fn run_sampler(
     clock: ClusterClock,
     query: Box<ClockQuery>,
     voters: impl Fn() -> BTreeSet<NodeId>,
@@ -245,12 +245,12 @@ pub async fn run_sampler(
 }
 
 /// Encodes this node's wall clock as the response to a `KIND_CLOCK` request.
-pub fn clock_to_wire(clock: &dyn Clock) -> Bytes {
+pub(crate) fn clock_to_wire(clock: &dyn Clock) -> Bytes {
     Bytes::copy_from_slice(&clock.wall().0.to_le_bytes())
 }
 
 /// Decodes the response to a `KIND_CLOCK` request. Returns `None` if it is malformed.
-pub fn clock_from_wire(body: &[u8]) -> Option<Wall> {
+pub(crate) fn clock_from_wire(body: &[u8]) -> Option<Wall> {
     body.try_into().ok().map(i64::from_le_bytes).map(Wall)
 }
 

@@ -21,10 +21,10 @@ use std::fmt::Debug;
 use quorate_core::Micros;
 
 pub(crate) use cluster::{BOTH_CLOCKS_REQUEST, both_clocks_to_wire};
-pub use cluster::{ClockQuery, ClockStatus, ClusterClock, clock_from_wire, clock_to_wire, run_sampler};
-pub use estimate::{Estimate, Estimator, Sample};
-pub use manual::ManualClock;
-pub use stamper::Stamper;
+pub(crate) use cluster::{ClockQuery, ClockStatus, ClusterClock, clock_from_wire, clock_to_wire, run_sampler};
+pub(crate) use estimate::{Estimate, Estimator, Sample};
+pub(crate) use manual::ManualClock;
+pub(crate) use stamper::Stamper;
 pub use system::SystemClock;
 
 /// A reading of a node's monotonic clock, in microseconds since an arbitrary origin. Includes time spent suspended, and

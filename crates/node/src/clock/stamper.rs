@@ -20,7 +20,7 @@ pub(super) const SLEW_DIVISOR: i64 = 10;
 
 /// Produces the stamps for the batches of a shard that this node leads.
 #[derive(Clone, Debug)]
-pub struct Stamper {
+pub(crate) struct Stamper {
     /// The slewed clock minus the monotonic clock, in microseconds.
     offset: i64,
     /// The monotonic time up to which corrections have been applied.
@@ -32,7 +32,7 @@ pub struct Stamper {
 
 impl Stamper {
     /// Creates the stamper of a new leader of a shard whose last stamp is `last`.
-    pub fn new(estimate: &Estimate, now: Monotonic, last: Stamp) -> Stamper {
+    pub(crate) fn new(estimate: &Estimate, now: Monotonic, last: Stamp) -> Stamper {
         Stamper { offset: estimate.offset, slewed_until: now, last, half_speed_since: None }
     }
 
@@ -42,7 +42,7 @@ impl Stamper {
     }
 
     /// Returns the stamp for a batch proposed at `now`. It is never earlier than a previous stamp.
-    pub fn stamp(&mut self, estimate: &Estimate, now: Monotonic) -> Stamp {
+    pub(crate) fn stamp(&mut self, estimate: &Estimate, now: Monotonic) -> Stamp {
         let mut max_correction = now.since(self.slewed_until).0 / SLEW_DIVISOR;
         if quorate_core::planted!(ClockNotCorrected) {
             max_correction = 0;

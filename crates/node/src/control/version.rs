@@ -24,7 +24,7 @@ pub const SERVING_VERSION: u32 = ShardVersion::SERVING.get();
 /// follow their [`ShardVersion`](quorate_core::ShardVersion).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Feature {
+pub(crate) struct Feature {
     version: u32,
     /// The subject of the error message for a use that comes too early.
     name: &'static str,
@@ -32,13 +32,13 @@ pub struct Feature {
 
 impl Feature {
     /// Creating a cluster, and policies that use no later feature.
-    pub const BASIC: Feature = Feature { version: 1, name: "changing policies" };
+    pub(crate) const BASIC: Feature = Feature { version: 1, name: "changing policies" };
     /// Adding and removing nodes, and moving replicas.
-    pub const MEMBERSHIP: Feature = Feature { version: 2, name: "changing nodes or replicas" };
+    pub(crate) const MEMBERSHIP: Feature = Feature { version: 2, name: "changing nodes or replicas" };
     /// Bearer tokens.
-    pub const TOKENS: Feature = Feature { version: 3, name: "using tokens" };
+    pub(crate) const TOKENS: Feature = Feature { version: 3, name: "using tokens" };
     /// The replicated audit log.
-    pub const AUDIT: Feature = Feature { version: 3, name: "the audit log" };
+    pub(crate) const AUDIT: Feature = Feature { version: 3, name: "the audit log" };
     /// Separate limits in the audit log for the entries about policies and about tokens.
     pub(super) const AUDIT_KINDS: Feature = Feature { version: 4, name: "separate limits in the audit log" };
     /// Splitting shards.
@@ -63,10 +63,10 @@ impl Feature {
     /// Erasing a key.
     pub(crate) const ERASURE: Feature = Feature { version: 6, name: "erasing a key" };
     /// The authors, messages and earlier definitions in the history of policy changes.
-    pub const REVISIONS: Feature = Feature { version: 3, name: "keeping messages and earlier versions of policies" };
+    pub(crate) const REVISIONS: Feature = Feature { version: 3, name: "keeping messages and earlier versions of policies" };
 
     /// Returns the lowest cluster version that allows the feature.
-    pub const fn version(self) -> u32 {
+    pub(crate) const fn version(self) -> u32 {
         self.version
     }
 
@@ -74,7 +74,7 @@ impl Feature {
     ///
     /// # Errors
     /// Fails with a message that names the command that raises the version.
-    pub fn ensure_allowed(self, cluster_version: u32) -> Result<(), FeatureDisabled> {
+    pub(crate) fn ensure_allowed(self, cluster_version: u32) -> Result<(), FeatureDisabled> {
         if self.version <= cluster_version { Ok(()) } else { Err(FeatureDisabled { feature: self, cluster_version }) }
     }
 
@@ -99,7 +99,7 @@ fn newest_used(table: &[capabilities::Feature], policies: &[v1::Policy]) -> Feat
     feature.version
 )]
 #[non_exhaustive]
-pub struct FeatureDisabled {
+pub(crate) struct FeatureDisabled {
     feature: Feature,
     cluster_version: u32,
 }

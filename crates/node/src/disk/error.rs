@@ -6,7 +6,7 @@ use std::io;
 const REPLACE_DISK: &str = "replace the disk";
 
 /// Returns what an operator should do about a disk error, as an imperative phrase without a final period.
-pub fn remedy(error: &io::Error) -> &'static str {
+pub(crate) fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
         _ if is_out_of_space(error) => "free up disk space",
         io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied => {

@@ -15,8 +15,8 @@
 
 mod entry;
 mod error;
-pub mod memory;
-pub mod real;
+pub(crate) mod memory;
+pub(crate) mod real;
 mod torn;
 mod worker;
 
@@ -29,11 +29,11 @@ use tokio::sync::oneshot;
 
 use crate::caps;
 
-pub use error::remedy;
+pub(crate) use error::remedy;
 pub(crate) use error::{ignore_not_found, is_data_loss, is_out_of_space};
 pub use memory::MemoryDisk;
 pub use real::RealDisk;
-pub use torn::torn;
+pub(crate) use torn::torn;
 
 /// Fails with `StorageFull` unless `bytes` bytes are free. Call this before a large write: a write that cannot fit
 /// would take the remaining space from other writers until it failed.

@@ -20,7 +20,7 @@ use crate::mutex::locked;
 use crate::{caps, platform};
 
 /// The name of the lock file in the data directory. The process that uses the directory holds the lock.
-pub const LOCK: &str = "LOCK";
+pub(crate) const LOCK: &str = "LOCK";
 /// Reads of at least this size, such as those of whole log segments, go through [`RealFile::read_sparsely`].
 const SPARSE_READ_MIN_BYTES: usize = 4 << 20;
 /// Size of each step of such a read.
@@ -141,7 +141,7 @@ fn create_private_dir(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if the file cannot be opened, or if another process holds the lock.
-pub fn acquire_lock(lock: &Path) -> Result<fs::File, fs::TryLockError> {
+pub(crate) fn acquire_lock(lock: &Path) -> Result<fs::File, fs::TryLockError> {
     let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(lock);
     let file = file.map_err(fs::TryLockError::Error)?;
     // An existing lock file may be world-readable, and any user who can open it can lock it. This fails, harmlessly, if
@@ -156,7 +156,7 @@ pub fn acquire_lock(lock: &Path) -> Result<fs::File, fs::TryLockError> {
 }
 
 /// Returns the process ID recorded in a lock file, if any.
-pub fn lock_holder(lock: &Path) -> Option<u32> {
+pub(crate) fn lock_holder(lock: &Path) -> Option<u32> {
     fs::read_to_string(lock).ok()?.trim().parse().ok()
 }
 

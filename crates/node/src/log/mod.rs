@@ -17,7 +17,7 @@
 //! `queue` and `writer` append records and reclaim old segments, and `read` reads entries back. `dump` gives
 //! read-only access to a stopped node's log. `rounds` paces the groups' proposals, so that they share syncs.
 
-pub mod dump;
+pub(crate) mod dump;
 mod entry;
 mod error;
 mod group;
@@ -49,16 +49,16 @@ use quorate_core::GroupId;
 use tokio::sync::{Semaphore, watch};
 
 pub use entry::{Ballot, Entry, EntryId, EntryKind};
-pub use error::LogError;
+pub(crate) use error::LogError;
 pub use handle::GroupLog;
 pub use marks::Marks;
-pub use queue::Done;
+pub(crate) use queue::Done;
 pub use record::SegmentId;
-pub use rounds::RoundMember;
+pub(crate) use rounds::RoundMember;
 pub(crate) use rounds::{Rounds, Seat};
 pub(crate) use segment::DIR;
 pub use settings::LogSettings;
-pub use shared::LogUsage;
+pub(crate) use shared::LogUsage;
 
 use crate::caps;
 use crate::disk::Disk;

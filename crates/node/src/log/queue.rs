@@ -19,7 +19,7 @@ use super::record::SegmentId;
 use crate::mutex::locked;
 
 /// A callback that is called once with the result of a request.
-pub type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;
+pub(crate) type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
 /// A request for the writer task.
 pub(crate) enum Request {

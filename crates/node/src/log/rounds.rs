@@ -48,7 +48,7 @@ impl Current {
 
 /// One leader's access to its node's rounds.
 #[derive(Debug)]
-pub struct RoundMember {
+pub(crate) struct RoundMember {
     rounds: Rounds,
     /// The last round that this member joined.
     joined: u64,

@@ -27,7 +27,7 @@ mod tests;
 mod unserved;
 
 pub(crate) use activity::activity;
-pub use counters::{DurationHistogram, Refusals, ShardMetrics};
+pub(crate) use counters::{DurationHistogram, Refusals, ShardMetrics};
 pub(crate) use deadlines::Misses;
 pub(crate) use escrow::Wait;
 pub(crate) use format::{Format, to_prometheus};
@@ -35,6 +35,7 @@ pub(crate) use latency::{DecisionLatency, DecisionTimer};
 pub(crate) use longest_step::measure_steps;
 pub(crate) use process::ProcessReading;
 pub(crate) use render::page;
-pub use render::{MemberReading, Reading, text, text_with};
-pub use security::{AccessCounts, SecurityReading};
+pub use render::{MemberReading, Reading, text};
+pub(crate) use render::{text_with};
+pub(crate) use security::{AccessCounts, SecurityReading};
 pub(crate) use unserved::{reason_of_error, reason_of_status};

@@ -66,7 +66,7 @@ pub fn text(started_at: Wall, node: Option<&Reading>) -> String {
 /// # Panics
 ///
 /// Never, because writing to a `String` cannot fail.
-pub fn text_with(started_at: Wall, node: Option<&Reading>, security: &SecurityReading) -> String {
+pub(crate) fn text_with(started_at: Wall, node: Option<&Reading>, security: &SecurityReading) -> String {
     let process = ProcessReading::now(crate::memory::available_bytes());
     page(started_at, node, security, &Totals::default(), TotalLatency::default(), process, &[])
 }

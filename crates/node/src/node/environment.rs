@@ -16,9 +16,9 @@ use crate::tls::NodeTls;
 use crate::transport::{Directory, JoinTransport, TlsJoinTransport, TonicJoinTransport, TonicPeers, Transport};
 
 /// A function that opens the control database.
-pub type OpenStore = dyn Fn() -> BoxFuture<'static, Result<Arc<dyn ControlStore>, StoreError>> + Send + Sync;
+pub(crate) type OpenStore = dyn Fn() -> BoxFuture<'static, Result<Arc<dyn ControlStore>, StoreError>> + Send + Sync;
 /// A function that creates the transport to the other members.
-pub type MakeTransport = dyn Fn(Identity, Directory) -> Arc<dyn Transport> + Send + Sync;
+pub(crate) type MakeTransport = dyn Fn(Identity, Directory) -> Arc<dyn Transport> + Send + Sync;
 
 /// The clock, randomness, disk, network and memory that a node runs on.
 #[derive(Clone)]

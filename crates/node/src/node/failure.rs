@@ -4,13 +4,6 @@ use thiserror::Error;
 use tokio::sync::watch;
 
 /// The reason why a node stopped without being asked to. The message includes a remedy.
-///
-/// ```
-/// use quorate_node::node::Failure;
-///
-/// let failure = Failure::from("the disk is broken; replace it".to_owned());
-/// assert_eq!(failure, Failure::Failed("the disk is broken; replace it".to_owned()));
-/// ```
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum Failure {
     /// The problem may be temporary or repairable, so restarting the node may succeed.

@@ -43,7 +43,7 @@ mod member;
 mod member_file;
 mod monitoring;
 mod peer;
-pub mod process;
+pub(crate) mod process;
 mod readiness;
 mod rebalancer;
 mod repair;
@@ -85,11 +85,12 @@ use crate::settings::Settings;
 use crate::tls::NodeTls;
 use crate::transport::Handler;
 
-pub use self::assignment::AssignError;
-pub use self::environment::{Environment, MakeTransport, OpenStore};
-pub use self::failure::Failure;
+pub(crate) use self::assignment::AssignError;
+pub use self::environment::{Environment};
+pub(crate) use self::environment::{MakeTransport, OpenStore};
+pub(crate) use self::failure::Failure;
 pub use self::member_file::MemberFile;
-pub use crate::control::CONTROL_DIR;
+pub(crate) use crate::control::CONTROL_DIR;
 
 /// A Quorate node. Its tasks run on the tokio runtime that started it.
 pub struct Node {

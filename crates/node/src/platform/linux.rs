@@ -84,7 +84,7 @@ fn numbers(group: &Path, file: &str) -> Vec<u64> {
 
 /// Stops the kernel from backing this process's memory with transparent huge pages, each of which makes 2 MiB resident
 /// as soon as one byte is used. Does nothing if the kernel refuses.
-pub fn disable_huge_pages() {
+pub(crate) fn disable_huge_pages() {
     let _ = thread::disable_transparent_huge_pages(true);
 }
 
@@ -115,7 +115,7 @@ pub fn own_executable() -> io::Result<PathBuf> {
 }
 
 /// Sets the name that `ps` and `killall` use. Call this on the main thread. Does nothing if the kernel refuses.
-pub fn set_process_name(name: &CStr) {
+pub(crate) fn set_process_name(name: &CStr) {
     let _ = thread::set_name(name);
 }
 
@@ -123,7 +123,7 @@ pub fn set_process_name(name: &CStr) {
 ///
 /// # Errors
 /// Fails if the kernel refuses.
-pub fn exit_with_parent() -> io::Result<()> {
+pub(crate) fn exit_with_parent() -> io::Result<()> {
     Ok(rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?)
 }
 
@@ -131,7 +131,7 @@ pub fn exit_with_parent() -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if the process is not privileged.
-pub fn switch_user(user: u32, group: u32) -> io::Result<()> {
+pub(crate) fn switch_user(user: u32, group: u32) -> io::Result<()> {
     thread::set_thread_groups(&[])?;
     thread::set_thread_gid(Gid::from_raw(group))?;
     Ok(thread::set_thread_uid(Uid::from_raw(user))?)

@@ -20,7 +20,8 @@ pub(crate) use self::native::{
     BOOT_CLOCK, cpu_quota, drop_cached_pages, lower_thread_priority, memory_bytes, raise_open_file_limit,
     resident_bytes,
 };
-pub use self::native::{disable_huge_pages, exit_with_parent, own_executable, set_process_name, switch_user};
+pub use self::native::{own_executable};
+pub(crate) use self::native::{disable_huge_pages, exit_with_parent, set_process_name, switch_user};
 
 #[cfg(test)]
 mod tests {

@@ -15,7 +15,7 @@ pub struct CodecError(pub &'static str);
 
 /// Decodes values from the front of a byte slice. Each method returns `None` if the input is too short or invalid.
 #[derive(Debug)]
-pub struct Reader<'a>(pub &'a [u8]);
+pub(crate) struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
@@ -25,22 +25,22 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a byte.
-    pub fn u8(&mut self) -> Option<u8> {
+    pub(crate) fn u8(&mut self) -> Option<u8> {
         self.take().map(|[byte]| byte)
     }
 
     /// Reads a 32-bit integer.
-    pub fn u32(&mut self) -> Option<u32> {
+    pub(crate) fn u32(&mut self) -> Option<u32> {
         self.take().map(u32::from_le_bytes)
     }
 
     /// Reads a 64-bit integer.
-    pub fn u64(&mut self) -> Option<u64> {
+    pub(crate) fn u64(&mut self) -> Option<u64> {
         self.take().map(u64::from_le_bytes)
     }
 
     /// Reads an optional log ID.
-    pub fn log_id(&mut self) -> Option<Option<LogId>> {
+    pub(crate) fn log_id(&mut self) -> Option<Option<LogId>> {
         match self.u8()? {
             0 => Some(None),
             // Reject the maximum index, so that computing the next index cannot overflow.
@@ -53,23 +53,23 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a membership.
-    pub fn membership(&mut self) -> Option<Membership> {
+    pub(crate) fn membership(&mut self) -> Option<Membership> {
         log::membership::decode(&mut self.0)
     }
 
     /// Reads a membership and the ID of the entry that set it.
-    pub fn stored_membership(&mut self) -> Option<StoredMembership> {
+    pub(crate) fn stored_membership(&mut self) -> Option<StoredMembership> {
         Some(StoredMembership::new(self.log_id()?, self.membership()?))
     }
 
     /// Reads a snapshot's metadata.
-    pub fn snapshot_meta(&mut self) -> Option<SnapshotMeta> {
+    pub(crate) fn snapshot_meta(&mut self) -> Option<SnapshotMeta> {
         Some(SnapshotMeta { last_log_id: self.log_id()?, last_membership: self.stored_membership()? })
     }
 }
 
 /// Appends the encoding of an optional log ID.
-pub fn put_log_id(id: Option<LogId>, into: &mut Vec<u8>) {
+pub(crate) fn put_log_id(id: Option<LogId>, into: &mut Vec<u8>) {
     into.push(id.is_some().into());
     if let Some(id) = id {
         into.extend_from_slice(&id.leader_id.term.to_le_bytes());
@@ -78,18 +78,18 @@ pub fn put_log_id(id: Option<LogId>, into: &mut Vec<u8>) {
 }
 
 /// Appends the encoding of a membership.
-pub fn put_membership(membership: &Membership, into: &mut Vec<u8>) {
+pub(crate) fn put_membership(membership: &Membership, into: &mut Vec<u8>) {
     log::membership::encode(membership, into);
 }
 
 /// Appends the encoding of a membership and of the ID of the entry that set it.
-pub fn put_stored_membership(stored: &StoredMembership, into: &mut Vec<u8>) {
+pub(crate) fn put_stored_membership(stored: &StoredMembership, into: &mut Vec<u8>) {
     put_log_id(*stored.log_id(), into);
     put_membership(stored.membership(), into);
 }
 
 /// Appends the encoding of a snapshot's metadata.
-pub fn put_snapshot_meta(meta: &SnapshotMeta, into: &mut Vec<u8>) {
+pub(crate) fn put_snapshot_meta(meta: &SnapshotMeta, into: &mut Vec<u8>) {
     put_log_id(meta.last_log_id, into);
     put_stored_membership(&meta.last_membership, into);
 }
@@ -124,12 +124,12 @@ pub fn from_log(entry: log::Entry) -> Result<Entry, CodecError> {
 }
 
 /// Converts an openraft log ID to the log's representation.
-pub fn to_entry_id(id: LogId) -> log::EntryId {
+pub(crate) fn to_entry_id(id: LogId) -> log::EntryId {
     log::EntryId::new(id.leader_id.term, id.index)
 }
 
 /// Converts an entry ID from the log's representation to openraft's.
-pub fn from_entry_id(id: log::EntryId) -> LogId {
+pub(crate) fn from_entry_id(id: log::EntryId) -> LogId {
     log_id(id.term.0, id.index.0)
 }
 

@@ -13,7 +13,7 @@ use crate::settings::RaftSettings;
 /// # Errors
 ///
 /// Returns a description of the problem if the timing settings are inconsistent.
-pub fn config(cluster: &str, settings: &RaftSettings) -> Result<Arc<Config>, String> {
+pub(crate) fn config(cluster: &str, settings: &RaftSettings) -> Result<Arc<Config>, String> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let (heartbeat, min, max) =
         (millis(settings.heartbeat), millis(settings.election_min), millis(settings.election_max));

@@ -26,7 +26,7 @@ const COVERED: &str = "covered";
 
 /// The control group's implementation of openraft's state machine.
 #[derive(Debug)]
-pub struct ControlMachine {
+pub(crate) struct ControlMachine {
     state: watch::Sender<Arc<ControlState>>,
     covered: SnapshotMeta,
     store: Arc<dyn ControlStore>,
@@ -45,7 +45,7 @@ impl ControlMachine {
     ///
     /// Fails if the disk fails, the stored data cannot be decoded, or the store and the snapshot files belong to
     /// different clusters.
-    pub async fn open(store: Arc<dyn ControlStore>, files: SnapshotFiles, max_version: u32) -> io::Result<Self> {
+    pub(crate) async fn open(store: Arc<dyn ControlStore>, files: SnapshotFiles, max_version: u32) -> io::Result<Self> {
         let stored = store.load().await.map_err(io::Error::other)?;
         let (mut state, mut covered) = from_parts(&stored, max_version)?;
         if state.is_initialized() && state.cluster() != files.cluster() {
@@ -65,12 +65,12 @@ impl ControlMachine {
     }
 
     /// Returns the ID of the last applied entry.
-    pub fn applied(&self) -> Option<LogId> {
+    pub(crate) fn applied(&self) -> Option<LogId> {
         self.covered.last_log_id
     }
 
     /// Returns a watch channel of the control state.
-    pub fn watch(&self) -> watch::Receiver<Arc<ControlState>> {
+    pub(crate) fn watch(&self) -> watch::Receiver<Arc<ControlState>> {
         self.state.subscribe()
     }
 
@@ -176,7 +176,7 @@ impl RaftStateMachine<TypeConfig> for ControlMachine {
 
 /// A captured control state that can be written as a snapshot.
 #[derive(Debug)]
-pub struct ControlSnapshot {
+pub(crate) struct ControlSnapshot {
     state: Arc<ControlState>,
     meta: SnapshotMeta,
     files: SnapshotFiles,

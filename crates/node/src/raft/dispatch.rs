@@ -26,7 +26,7 @@ type ResponseFuture = BoxFuture<'static, Result<Bytes, String>>;
 
 /// The handler of requests addressed to the node rather than to one of its groups. It accepts the request
 /// synchronously; the returned future only waits for the response.
-pub type NodeCalls = Box<dyn Fn(Kind, Bytes) -> ResponseFuture + Send + Sync>;
+pub(crate) type NodeCalls = Box<dyn Fn(Kind, Bytes) -> ResponseFuture + Send + Sync>;
 
 /// The reason why a peer's request failed. The peer receives its text.
 #[derive(Debug, thiserror::Error)]
@@ -58,19 +58,19 @@ impl DispatchError {
 }
 
 /// Routes incoming peer requests to this node's groups.
-pub struct Dispatch {
+pub(crate) struct Dispatch {
     groups: RwLock<BTreeMap<GroupId, Arc<dyn GroupCalls>>>,
     node: NodeCalls,
 }
 
 impl Dispatch {
     /// Creates a dispatcher without groups. Requests addressed to the node itself go to `node`.
-    pub fn new(node: NodeCalls) -> Dispatch {
+    pub(crate) fn new(node: NodeCalls) -> Dispatch {
         Dispatch { groups: RwLock::default(), node }
     }
 
     /// Starts routing requests for `group` to it.
-    pub fn add<M>(&self, group: &Group<M>)
+    pub(crate) fn add<M>(&self, group: &Group<M>)
     where
         M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotHandle>,
     {
@@ -79,12 +79,12 @@ impl Dispatch {
     }
 
     /// Stops routing requests to `group`. Call this before stopping its replica on this node.
-    pub fn remove(&self, group: GroupId) {
+    pub(crate) fn remove(&self, group: GroupId) {
         self.groups.write().unwrap_or_else(PoisonError::into_inner).remove(&group);
     }
 
     /// Stops routing requests to all groups. Call this before stopping them.
-    pub fn remove_all(&self) {
+    pub(crate) fn remove_all(&self) {
         self.groups.write().unwrap_or_else(PoisonError::into_inner).clear();
     }
 

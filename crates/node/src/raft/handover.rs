@@ -11,7 +11,7 @@ use crate::caps;
 
 /// Coordinates one group's hand-overs with its proposer. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub struct Handover(watch::Sender<State>);
+pub(crate) struct Handover(watch::Sender<State>);
 
 #[derive(Debug, Default)]
 pub(crate) struct State {

@@ -30,7 +30,7 @@ use crate::mutex::locked;
 
 /// One group's leader lease on this node. Clones share the same state.
 #[derive(Clone, Debug)]
-pub struct LeaderLease(Arc<Shared>);
+pub(crate) struct LeaderLease(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -76,24 +76,24 @@ fn lease_duration(vote_timeout: Micros) -> Micros {
 impl LeaderLease {
     /// Creates a lease that is not yet held. `election_max` is how long this node refuses votes after hearing from a
     /// leader.
-    pub fn new(clock: Arc<dyn Clock>, election_max: std::time::Duration) -> LeaderLease {
+    pub(crate) fn new(clock: Arc<dyn Clock>, election_max: std::time::Duration) -> LeaderLease {
         let vote_timeout = Micros(i64::try_from(election_max.as_micros()).unwrap_or(i64::MAX));
         LeaderLease(Arc::new(Shared { clock, vote_timeout, acks: Mutex::default() }))
     }
 
     /// Returns how long this node refuses votes after hearing from a leader.
-    pub fn vote_timeout(&self) -> Micros {
+    pub(crate) fn vote_timeout(&self) -> Micros {
         self.0.vote_timeout
     }
 
     /// Returns the current time on the clock that measures the lease.
-    pub fn now(&self) -> Monotonic {
+    pub(crate) fn now(&self) -> Monotonic {
         self.0.clock.monotonic()
     }
 
     /// Records that `follower` accepted an append that this node sent at time `sent` as the leader of `term`.
     /// `vote_timeout` is the timeout that the follower reported.
-    pub fn accepted(&self, term: Term, follower: NodeId, sent: Monotonic, vote_timeout: Option<Micros>) {
+    pub(crate) fn accepted(&self, term: Term, follower: NodeId, sent: Monotonic, vote_timeout: Option<Micros>) {
         let mut acks = locked(&self.0.acks);
         if term > acks.term {
             *acks = TermAcks { term, ..TermAcks::default() };
@@ -115,7 +115,7 @@ impl LeaderLease {
     }
 
     /// Revokes the lease for the rest of `term`. Call this before offering leadership to another node.
-    pub fn revoke(&self, term: Term) {
+    pub(crate) fn revoke(&self, term: Term) {
         let mut acks = locked(&self.0.acks);
         if term >= acks.term {
             *acks = TermAcks { term, is_revoked: true, ..TermAcks::default() };
@@ -123,7 +123,7 @@ impl LeaderLease {
     }
 
     /// Returns true if `follower` has recently acknowledged an append that this node sent as the leader of `term`.
-    pub fn is_responsive(&self, term: Term, follower: NodeId) -> bool {
+    pub(crate) fn is_responsive(&self, term: Term, follower: NodeId) -> bool {
         let acks = locked(&self.0.acks);
         acks.of(term, follower)
             .is_some_and(|newest| self.now().since(newest.sent) < lease_duration(self.0.vote_timeout))
@@ -139,7 +139,7 @@ impl LeaderLease {
 
     /// Returns true if this node, the leader of `term`, holds the lease: a majority of each voter set has acknowledged
     /// it recently.
-    pub fn holds<'v, V>(&self, term: Term, me: NodeId, voters: impl IntoIterator<Item = V>) -> bool
+    pub(crate) fn holds<'v, V>(&self, term: Term, me: NodeId, voters: impl IntoIterator<Item = V>) -> bool
     where
         V: IntoIterator<Item = &'v NodeId>,
     {

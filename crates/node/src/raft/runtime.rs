@@ -38,7 +38,7 @@ static TICK: OnceLock<(Instant, Duration)> = OnceLock::new();
 
 /// Delays openraft's timers in this process to the next multiple of `tick`, counted from this call. Only the first
 /// call has an effect. Simulations must not call it, because they should see timers fire in any order.
-pub fn align_timers(tick: Duration) {
+pub(crate) fn align_timers(tick: Duration) {
     let _first = TICK.get_or_init(|| (Instant::now(), tick));
 }
 

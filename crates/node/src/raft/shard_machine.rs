@@ -37,18 +37,18 @@ use crate::mutex::locked;
 
 /// A shard's state behind a lock that is only held briefly. Clones share the same state.
 #[derive(Clone, Debug)]
-pub struct SharedShard(Arc<Mutex<Replicated>>);
+pub(crate) struct SharedShard(Arc<Mutex<Replicated>>);
 
 /// A shard's state, together with the index of the last entry applied to it.
 #[derive(Debug)]
-pub struct Replicated {
+pub(crate) struct Replicated {
     shard: Shard,
     applied: Index,
 }
 
 impl Replicated {
     /// Returns the index of the last applied entry.
-    pub fn applied(&self) -> Index {
+    pub(crate) fn applied(&self) -> Index {
         self.applied
     }
 }
@@ -67,7 +67,7 @@ impl SharedShard {
     }
 
     /// Locks the current state. Hold the guard only briefly, and never across an await.
-    pub fn lock(&self) -> MutexGuard<'_, Replicated> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Replicated> {
         locked(&self.0)
     }
 
@@ -87,7 +87,7 @@ fn index(id: Option<LogId>) -> Index {
 
 /// A shard's implementation of openraft's state machine.
 #[derive(Debug)]
-pub struct ShardMachine {
+pub(crate) struct ShardMachine {
     shard: SharedShard,
     files: SnapshotFiles,
     covered: SnapshotMeta,
@@ -110,7 +110,7 @@ impl ShardMachine {
     /// # Errors
     ///
     /// Fails if the disk fails, or if the snapshot belongs to another shard.
-    pub async fn open(
+    pub(crate) async fn open(
         id: ShardId,
         arc: quorate_core::HashRange,
         files: SnapshotFiles,
@@ -190,12 +190,12 @@ impl ShardMachine {
     }
 
     /// Returns the ID of the last applied entry.
-    pub fn applied(&self) -> Option<LogId> {
+    pub(crate) fn applied(&self) -> Option<LogId> {
         self.covered.last_log_id
     }
 
     /// Returns a shared handle for reading the shard's state.
-    pub fn shard(&self) -> SharedShard {
+    pub(crate) fn shard(&self) -> SharedShard {
         self.shard.clone()
     }
 
@@ -363,7 +363,7 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
 
 /// A captured shard state that can be written as a snapshot.
 #[derive(Debug)]
-pub struct ShardSnapshot {
+pub(crate) struct ShardSnapshot {
     image: Option<CapturedState>,
     meta: SnapshotMeta,
     files: SnapshotFiles,

@@ -43,9 +43,9 @@ openraft::declare_raft_types!(
 );
 
 /// The ID of a log entry: its term and index.
-pub type LogId = alias::LogIdOf<TypeConfig>;
+pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
 /// The ID of a leader: its term and node.
-pub type LeaderId = alias::LeaderIdOf<TypeConfig>;
+pub(crate) type LeaderId = alias::LeaderIdOf<TypeConfig>;
 /// A log entry.
 pub type Entry = alias::EntryOf<TypeConfig>;
 /// The payload of an entry: blank, a proposal, or a membership.
@@ -59,11 +59,11 @@ pub type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 /// A snapshot's metadata: the last entry that it covers, and the membership at that entry.
 pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 /// A snapshot as openraft passes it around: its metadata, and its data of type `D`.
-pub type Snapshot<D> = alias::SnapshotOf<TypeConfig, D>;
+pub(crate) type Snapshot<D> = alias::SnapshotOf<TypeConfig, D>;
 /// The last purged entry and the last entry of a log.
-pub type LogState = openraft::storage::LogState<TypeConfig>;
+pub(crate) type LogState = openraft::storage::LogState<TypeConfig>;
 /// The callback that notifies openraft that appended entries are durable.
-pub type IoFlushed = openraft::storage::IOFlushed<TypeConfig>;
+pub(crate) type IoFlushed = openraft::storage::IOFlushed<TypeConfig>;
 
 /// Creates a log ID from a term and an index.
 pub fn log_id(term: u64, index: u64) -> LogId {

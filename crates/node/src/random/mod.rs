@@ -26,7 +26,7 @@ pub trait Random: Debug + Send + Sync + 'static {
 
 /// The operating system's random number generator. Suitable for secrets.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct SystemRandom;
+pub(crate) struct SystemRandom;
 
 impl Random for SystemRandom {
     fn fill(&self, bytes: &mut [u8]) {

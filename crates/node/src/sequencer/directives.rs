@@ -6,7 +6,7 @@ use crate::control::Split;
 
 /// The bounds and the split that a shard's leader must propose. The default has neither.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Directives {
+pub(crate) struct Directives {
     /// Replaces the bounds with which the sequencer was started.
     pub(crate) bounds: Option<Bounds>,
     /// The bound for keys with which a new shard fits the memory pool, if the cluster has one.

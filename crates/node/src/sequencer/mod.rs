@@ -61,11 +61,11 @@ use quorate_core::{Bounds, NodeId, PolicyDefs, ShardId, TimeLag};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-pub use directives::Directives;
-pub use early::denials::DenialCandidate;
-pub use proposer::Proposer;
-pub use queue::QueueCaps;
-pub use reply::{Failure, Reply, ReplySlot};
+pub(crate) use directives::Directives;
+pub(crate) use early::denials::DenialCandidate;
+pub(crate) use proposer::Proposer;
+pub(crate) use queue::QueueCaps;
+pub(crate) use reply::{Failure, Reply, ReplySlot};
 
 use crate::clock::ClusterClock;
 use queue::Queue;

@@ -13,7 +13,7 @@ use crate::metrics::ShardMetrics;
 use crate::raft::{Handover, Leadership, ProposeError};
 
 /// A shard replica that the sequencer can propose batches to.
-pub trait Proposer: Send + Sync + 'static {
+pub(crate) trait Proposer: Send + Sync + 'static {
     /// A future that resolves to a proposal's result.
     type Ticket: Future<Output = Result<Applied, ProposeError>> + Send + Unpin + 'static;
 

@@ -26,7 +26,7 @@ use crate::mutex::locked;
 
 /// The capacity of a shard's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct QueueCaps {
+pub(crate) struct QueueCaps {
     /// The maximum number of queued commands.
     pub commands: usize,
     /// The maximum estimated size of the queued commands as log entries, in bytes.

@@ -38,7 +38,7 @@ pub struct Reply {
 /// The destination of one frame's reply. If it is dropped unused, it replies [`Failure::Unknown`] if the frame was
 /// proposed, and [`Failure::Stopped`] otherwise.
 #[derive(Debug)]
-pub struct ReplySlot {
+pub(crate) struct ReplySlot {
     tag: u64,
     shard: ShardId,
     to: Option<mpsc::UnboundedSender<Reply>>,
@@ -54,7 +54,7 @@ pub struct ReplySlot {
 impl ReplySlot {
     /// Creates a slot for the frame with this `tag`. The channel is unbounded, so its receiver must limit the number of
     /// outstanding slots.
-    pub fn new(tag: u64, shard: ShardId, to: mpsc::UnboundedSender<Reply>) -> ReplySlot {
+    pub(crate) fn new(tag: u64, shard: ShardId, to: mpsc::UnboundedSender<Reply>) -> ReplySlot {
         ReplySlot { tag, shard, to: Some(to), proposed: false, early_answers: Vec::new(), keys: None, timer: None }
     }
 
@@ -80,7 +80,7 @@ impl ReplySlot {
     }
 
     /// Sends the reply. On success, the stored early answers are merged in by position.
-    pub fn reply(mut self, outcome: Result<Vec<CommandResult>, Failure>) {
+    pub(crate) fn reply(mut self, outcome: Result<Vec<CommandResult>, Failure>) {
         let early_answers = std::mem::take(&mut self.early_answers);
         let (keys, mut timer) = (self.keys.take(), self.timer.take());
         if let Err(failure) = outcome

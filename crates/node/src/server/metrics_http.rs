@@ -99,7 +99,7 @@ impl<F: Fn() -> String> Page<F> {
 
 /// Serves the OpenMetrics text that `render` returns at `GET /metrics` on `listener`, converted to the Prometheus text
 /// format unless the scraper asks for OpenMetrics. Runs until the future is dropped.
-pub async fn serve_metrics(listener: TcpListener, render: impl Fn() -> String + Send + Sync + 'static) {
+pub(crate) async fn serve_metrics(listener: TcpListener, render: impl Fn() -> String + Send + Sync + 'static) {
     serve_metrics_and_probes(listener, render, || None).await;
 }
 

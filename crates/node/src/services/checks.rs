@@ -20,7 +20,7 @@ use crate::server::memory_budget;
 
 /// The `Checks` gRPC service.
 #[derive(Debug)]
-pub struct Checks {
+pub(crate) struct Checks {
     ingress: Arc<Ingress>,
     reports: Arc<Reports>,
     topology: TopologyReceiver,
@@ -28,7 +28,7 @@ pub struct Checks {
 
 impl Checks {
     /// Creates the service. Frames go to `ingress`, and `topology` supplies the cluster's ID and current policies.
-    pub fn new(ingress: Arc<Ingress>, reports: Arc<Reports>, topology: TopologyReceiver) -> Checks {
+    pub(crate) fn new(ingress: Arc<Ingress>, reports: Arc<Reports>, topology: TopologyReceiver) -> Checks {
         Checks { ingress, reports, topology }
     }
 

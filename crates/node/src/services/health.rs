@@ -8,7 +8,7 @@ const SERVICES: [&str; 3] = ["quorate.v1.Checks", "quorate.v1.Topology", "quorat
 
 /// The node's status in the `grpc.health.v1` service. Clones share the same status.
 #[derive(Clone)]
-pub struct Health(pub(super) HealthReporter);
+pub(crate) struct Health(pub(super) HealthReporter);
 
 impl std::fmt::Debug for Health {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -25,7 +25,7 @@ impl Default for Health {
 impl Health {
     /// Sets whether the node is serving, which means that it is a cluster member and its Raft groups are running. The
     /// admin service is always reported as serving.
-    pub async fn set_serving(&self, serving: bool) {
+    pub(crate) async fn set_serving(&self, serving: bool) {
         let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
         for name in SERVICES {
             let always = name == "quorate.v1.Admin";

@@ -21,7 +21,7 @@ use crate::clock::{Clock, clock_to_wire};
 use crate::control::ControlCommand;
 
 /// Handles one call from another node. The returned future resolves to the response body or an error message.
-pub fn answer<C: Cluster>(
+pub(crate) fn answer<C: Cluster>(
     cluster: &Arc<C>,
     clock: &dyn Clock,
     supported_version: u32,

@@ -34,7 +34,7 @@ type Leaders = Arc<Mutex<BTreeMap<ShardId, watch::Receiver<Leadership>>>>;
 
 /// Tracks the shard replicas on this node, and runs a sequencer for each.
 #[derive(Debug)]
-pub struct ShardRegistry {
+pub(crate) struct ShardRegistry {
     ingress: Arc<Ingress>,
     clock: ClusterClock,
     policy_defs: watch::Receiver<PolicyDefs>,
@@ -47,7 +47,7 @@ pub struct ShardRegistry {
 impl ShardRegistry {
     /// Spawns the tasks that watch the control state, sample the clocks of the control group's `voters`, and publish
     /// the topology to `clients`. The tasks end after `control` closes.
-    pub fn start(
+    pub(crate) fn start(
         ingress: Arc<Ingress>,
         clock: ClusterClock,
         control: watch::Receiver<Arc<ControlState>>,
@@ -88,7 +88,7 @@ impl ShardRegistry {
 
     /// Starts accepting frames for a shard that has a replica on this node. `bounds` is the shard's capacity while this
     /// node leads it, and `sessions` returns the replica's number of sessions.
-    pub fn add_shard<S: Proposer + Clone>(
+    pub(crate) fn add_shard<S: Proposer + Clone>(
         &self,
         shard: S,
         arc: quorate_core::HashRange,
@@ -105,14 +105,14 @@ impl ShardRegistry {
     }
 
     /// Stops accepting frames for a shard whose replica on this node is about to stop.
-    pub fn remove_shard(&self, shard: ShardId) {
+    pub(crate) fn remove_shard(&self, shard: ShardId) {
         self.ingress.remove_shard(shard);
         locked(&self.leaders).remove(&shard);
         self.client_count.remove(shard);
     }
 
     /// Records the number of clients in the whole cluster.
-    pub fn set_total_clients(&self, total: u64) {
+    pub(crate) fn set_total_clients(&self, total: u64) {
         self.set_clients(total, Vec::new());
     }
 
@@ -122,7 +122,7 @@ impl ShardRegistry {
     }
 
     /// Returns this node's view of the cluster clock.
-    pub fn clock(&self) -> &ClusterClock {
+    pub(crate) fn clock(&self) -> &ClusterClock {
         &self.clock
     }
 }

@@ -20,7 +20,7 @@ use crate::mutex::locked;
 
 /// The false positive reports that this node has received since it started.
 #[derive(Debug, Default)]
-pub struct Reports(Mutex<State>);
+pub(crate) struct Reports(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -38,7 +38,7 @@ impl Reports {
     /// # Errors
     /// Fails, and counts nothing, if the report names no policy, too many, or an unknown one, or if its note is too
     /// long.
-    pub fn record(&self, report: &v1::FalsePositiveReport, in_force: &PolicyDefs) -> Result<(), Status> {
+    pub(crate) fn record(&self, report: &v1::FalsePositiveReport, in_force: &PolicyDefs) -> Result<(), Status> {
         let max = quorate_core::caps::LIMITS_PER_CHECK;
         if report.policies.is_empty() || report.policies.len() > max {
             let named = report.policies.len();
@@ -66,7 +66,7 @@ impl Reports {
     }
 
     /// Returns the number of reports by policy name. Policies without reports are omitted.
-    pub fn counts(&self) -> BTreeMap<String, u64> {
+    pub(crate) fn counts(&self) -> BTreeMap<String, u64> {
         locked(&self.0).counts.clone()
     }
 }

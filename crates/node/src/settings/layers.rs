@@ -51,13 +51,6 @@ const TLS_FILES: [&str; 3] = ["tls.ca", "tls.cert", "tls.key"];
 /// # Errors
 /// Returns every unknown name and invalid value, each with its source. TLS, HTTP and forming settings are rejected too,
 /// because [`Settings`] cannot hold them: use [`load_with_given`].
-///
-/// ```
-/// use quorate_node::settings::{Sources, load};
-/// let file = ("node.toml".to_string(), "data_dir = \"d\"\nthreds = 2\n".to_string());
-/// let problems = load(&Sources { file: Some(file), ..Default::default() }).unwrap_err();
-/// assert_eq!(problems.to_string(), "node.toml:2: threds is not a setting; threads was probably meant");
-/// ```
 pub fn load(sources: &Sources) -> Result<Settings, Problems> {
     let (config, given) = load_with_given(sources)?;
     // Dropping the certificates would start a plaintext node that its operator believes to be protected.
@@ -79,7 +72,7 @@ pub fn load(sources: &Sources) -> Result<Settings, Problems> {
 ///
 /// # Errors
 /// Returns every unknown name and invalid value, each with its source.
-pub fn load_with_given(sources: &Sources) -> Result<(Config, Vec<Given>), Problems> {
+pub(crate) fn load_with_given(sources: &Sources) -> Result<(Config, Vec<Given>), Problems> {
     let mut layers = Layers {
         file_text: sources.file.as_ref().map_or("", |(_, text)| text),
         syntax_errors: HashSet::new(),

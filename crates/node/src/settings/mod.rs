@@ -22,11 +22,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use forming::FormingSettings;
-pub use layers::{Given, Sources, load, load_with_given};
-pub use problem::{Problem, Problems, Source};
-pub use security::{Auth, SecuritySettings, TlsFiles};
+pub use layers::{Sources, load};
+pub(crate) use layers::{Given, load_with_given};
+pub(crate) use problem::{Problem, Problems, Source};
+pub(crate) use security::{Auth, SecuritySettings, TlsFiles};
 pub(crate) use table::is_zone;
-pub use table::{Kind, SETTINGS, Setting, is_advertisable};
+pub use table::{SETTINGS, Setting};
+pub(crate) use table::{Kind, is_advertisable};
 
 /// All settings of a node. New settings go here, because programs construct [`Settings`] by naming its fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -192,11 +194,6 @@ pub enum LogFormat {
 
 impl Settings {
     /// Returns the default settings with the given data directory.
-    ///
-    /// ```
-    /// let settings = quorate_node::settings::Settings::in_dir("quorate-data");
-    /// assert_eq!(settings.advertise, "127.0.0.1:7600");
-    /// ```
     pub fn in_dir(data_dir: impl Into<PathBuf>) -> Settings {
         let mut config = Config::from(Settings::blank());
         for setting in SETTINGS.iter().filter(|setting| !setting.default.is_empty()) {

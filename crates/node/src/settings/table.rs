@@ -417,7 +417,7 @@ fn are_advertisable(text: &str) -> bool {
 
 /// Returns whether `text` is a `host:port` that other machines could connect to. The host is an IP address (IPv6 in
 /// brackets) or a DNS name.
-pub fn is_advertisable(text: &str) -> bool {
+pub(crate) fn is_advertisable(text: &str) -> bool {
     // Limit the total length, because a port can have any number of leading zeros.
     if text.len() > 253 + ":65535".len() {
         return false;

@@ -11,7 +11,7 @@
 
 mod directory;
 pub(crate) mod relay;
-pub mod tonic;
+pub(crate) mod tonic;
 
 use std::fmt;
 use std::time::Duration;
@@ -25,7 +25,8 @@ use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-pub use self::tonic::{Probe, TlsJoinTransport, TonicJoinTransport, TonicPeers};
+pub use self::tonic::{TonicJoinTransport};
+pub(crate) use self::tonic::{Probe, TlsJoinTransport, TonicPeers};
 pub use directory::Directory;
 
 use crate::caps;

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_client::admin::Admin;
-use quorate_node::caps::MEMORY_BYTES_PER_KEY;
+use quorate_node::internals::caps::MEMORY_BYTES_PER_KEY;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;

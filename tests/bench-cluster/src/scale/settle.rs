@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_client::admin::{Admin, ClusterStatus, MembershipState, NodeStatus, ShardStatus};
 use quorate_core::{NodeId, ShardId, Term};
-use quorate_node::caps::{LEADER_MIN_UPTIME, REBALANCE_INTERVAL};
+use quorate_node::internals::caps::{LEADER_MIN_UPTIME, REBALANCE_INTERVAL};
 use tokio::time::{Instant, sleep};
 
 use crate::quorate::client_error;

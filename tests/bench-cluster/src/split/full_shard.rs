@@ -14,7 +14,7 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_client::admin::{Admin, ClusterStatus, ReplicaStatus};
 use quorate_core::{Budget, NodeId};
-use quorate_node::caps::{CAUGHT_UP_LAG_ENTRIES, SNAPSHOT_CHECK_INTERVAL};
+use quorate_node::internals::caps::{CAUGHT_UP_LAG_ENTRIES, SNAPSHOT_CHECK_INTERVAL};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Args, PARENT, POLL_INTERVAL, WARM_UP, has_file, records};

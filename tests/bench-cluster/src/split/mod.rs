@@ -21,7 +21,7 @@ use std::time::Duration;
 use quorate_client::admin::{Admin, ClusterStatus, NodeStatus};
 use quorate_client::{CheckSpec, Client, limit};
 use quorate_core::ShardId;
-use quorate_node::caps::MEMORY_BYTES_PER_KEY;
+use quorate_node::internals::caps::MEMORY_BYTES_PER_KEY;
 use tokio::time::{Instant, sleep};
 
 use crate::fill::{self, policy_of, text};

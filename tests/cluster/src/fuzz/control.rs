@@ -8,7 +8,7 @@ use quorate_core::{
     AlgorithmDef, HashRange, Micros, NodeId, PolicyDef, PolicyId, PolicyVersion, Portion, Ring, Shard, ShardId, Stamp,
     TableSecret,
 };
-use quorate_node::control::{
+use quorate_node::internals::control::{
     COMMANDS_VERSION, ControlAnswer, ControlCommand, ControlState, Genesis, NodeInfo, PutPolicies, ShardInfo,
 };
 use quorate_proto::v1;

@@ -9,10 +9,10 @@
 
 use bytes::Bytes;
 use quorate_core::{GroupId, Index, NodeId, Term};
-use quorate_node::disk::{Disk, MemoryDisk};
-use quorate_node::identity::{ClusterId, Identity};
-use quorate_node::log::dump::LogDump;
-use quorate_node::log::{Ballot, Entry, EntryId, EntryKind, GroupLog, Log, LogSettings, Marks, SegmentId};
+use quorate_node::internals::disk::{Disk, MemoryDisk};
+use quorate_node::internals::identity::{ClusterId, Identity};
+use quorate_node::internals::log::dump::LogDump;
+use quorate_node::internals::log::{Ballot, Entry, EntryId, EntryKind, GroupLog, Log, LogSettings, Marks, SegmentId};
 use tokio::sync::oneshot;
 
 use super::{Target, block_on, crc, disk_with, mounted, put_u32, u32_at};

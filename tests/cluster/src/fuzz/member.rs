@@ -5,9 +5,9 @@
 //! ```
 
 use quorate_core::NodeId;
-use quorate_node::disk::MemoryDisk;
-use quorate_node::identity::{ClusterId, Identity};
-use quorate_node::node::MemberFile;
+use quorate_node::internals::disk::MemoryDisk;
+use quorate_node::internals::identity::{ClusterId, Identity};
+use quorate_node::internals::node::MemberFile;
 
 use super::{Target, block_on, crc, disk_with, mounted, put_u32};
 

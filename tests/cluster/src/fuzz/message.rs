@@ -8,9 +8,9 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse};
 use quorate_core::NodeId;
-use quorate_node::raft::codec::{from_log, to_log};
-use quorate_node::raft::messages::{AppendEntriesResponse, Appended, Message};
-use quorate_node::raft::{
+use quorate_node::internals::raft::codec::{from_log, to_log};
+use quorate_node::internals::raft::messages::{AppendEntriesResponse, Appended, Message};
+use quorate_node::internals::raft::{
     Entry, Membership, Payload, Proposal, SnapshotMeta, StoredMembership, TypeConfig, Vote, log_id,
 };
 

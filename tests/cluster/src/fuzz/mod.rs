@@ -40,7 +40,7 @@ mod topology;
 use std::future::Future;
 use std::io::Write as _;
 
-use quorate_node::disk::{Disk, MemoryDisk};
+use quorate_node::internals::disk::{Disk, MemoryDisk};
 use tempfile::NamedTempFile;
 
 /// Maximum length of one diagnostic in bytes.
@@ -151,7 +151,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 /// Returns an in-memory disk with `files` written and synced in `dir`. An empty `dir` is the data directory itself.
 async fn disk_with(dir: &'static str, files: Vec<(String, Vec<u8>)>) -> MemoryDisk {
     let memory = MemoryDisk::new(1);
-    let put = move |disk: &dyn quorate_node::disk::Files| {
+    let put = move |disk: &dyn quorate_node::internals::disk::Files| {
         if !dir.is_empty() {
             disk.make_dir(dir)?;
         }

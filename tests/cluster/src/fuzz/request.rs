@@ -9,7 +9,7 @@ use quorate_core::{
     Anchor, Assignment, ChangeTime, CommandList, Cost, CreditChange, NextPlan, PlanChange, PlanSync, PolicyId,
     Revision, ShardEntry, ShardVersion, Stamp,
 };
-use quorate_node::services::fuzzing::forwarded_commands;
+use quorate_node::internals::services::fuzzing::forwarded_commands;
 use quorate_proto::codec::Shaped;
 use quorate_proto::convert::{FrameHead, FramePacker, LimitRef, plan_change_from_wire, plan_change_to_wire};
 use quorate_proto::v1;

@@ -6,10 +6,10 @@
 
 use futures::TryStreamExt as _;
 use quorate_core::{GroupId, NodeId};
-use quorate_node::disk::MemoryDisk;
-use quorate_node::identity::ClusterId;
-use quorate_node::raft::snapshots::SnapshotFiles;
-use quorate_node::raft::{Membership, SnapshotMeta, StoredMembership, log_id};
+use quorate_node::internals::disk::MemoryDisk;
+use quorate_node::internals::identity::ClusterId;
+use quorate_node::internals::raft::snapshots::SnapshotFiles;
+use quorate_node::internals::raft::{Membership, SnapshotMeta, StoredMembership, log_id};
 
 use super::{Target, block_on, crc, disk_with, mounted, put_u32, u32_at};
 

@@ -6,7 +6,7 @@ use quorate_cli::internals::{TraceEvent, trace_event};
 use quorate_core::policy::file as policy_file;
 use quorate_core::text::diagnostics;
 use quorate_core::{AlgorithmDef, Cost, Micros, Mode, OnFull, OnUnavailable, PolicyDef, Rate, caps};
-use quorate_node::settings::{self, Sources};
+use quorate_node::internals::settings::{self, Sources};
 
 use super::{MAX_DIAGNOSTIC_BYTES, Target};
 

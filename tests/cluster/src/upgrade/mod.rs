@@ -7,7 +7,7 @@
 mod released;
 mod trial;
 
-use quorate_node::control::COMMANDS_VERSION;
+use quorate_node::internals::control::COMMANDS_VERSION;
 
 use self::released::RELEASED_VERSION;
 pub use self::released::Released;

@@ -270,7 +270,7 @@ impl Trial {
             })
             .await;
         }
-        sleep(2 * quorate_node::caps::SNAPSHOT_CHECK_INTERVAL).await;
+        sleep(2 * quorate_node::internals::caps::SNAPSHOT_CHECK_INTERVAL).await;
     }
 
     /// Returns an index of each shard replica that is running.

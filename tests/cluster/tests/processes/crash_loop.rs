@@ -60,7 +60,10 @@ async fn second_crash_delays_the_leaderships_and_an_orderly_restart_is_no_crash(
     crash(&mut cluster, &admin, node).await;
     let second = node_status(&cluster, node, leads).await;
     assert!(first.crash_id.is_some() && second.crash_id.is_some() && first.crash_id != second.crash_id);
-    assert!(Duration::from_micros(second.uptime_us) >= 2 * quorate_node::caps::LEADER_MIN_UPTIME, "{second:?}");
+    assert!(
+        Duration::from_micros(second.uptime_us) >= 2 * quorate_node::internals::caps::LEADER_MIN_UPTIME,
+        "{second:?}"
+    );
     let warnings = (0..cluster.len()).map(|node| cluster.log(node).matches("a node keeps crashing").count());
     assert_eq!(warnings.sum::<usize>(), 1);
 }

@@ -9,7 +9,7 @@ use std::process::Stdio;
 
 use quorate_client::admin::{Admin, AuditQuery, NewCluster, NodeRemoval, NodeStatus, UnreachableCause};
 use quorate_client::{ErrorKind, NodeId};
-use quorate_node::transport::{JoinTransport as _, TonicJoinTransport};
+use quorate_node::internals::transport::{JoinTransport as _, TonicJoinTransport};
 use quorate_tests::harness::health::agree;
 use quorate_tests::harness::operator::{apply, init_as, init_cluster, yearly};
 use quorate_tests::harness::tool::run;

@@ -10,7 +10,7 @@ use quorate_client::admin::{Admin, UsageQuery};
 use quorate_client::limits::Limits;
 use quorate_client::{Anchor, Assignment, Client, limit};
 use quorate_core::{Calendar, Period, Stamp};
-use quorate_node::clock::{Clock as _, SystemClock};
+use quorate_node::internals::clock::{Clock as _, SystemClock};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::{FEW_SHARDS, apply};
 use quorate_tests::wait::{until, until_ok};

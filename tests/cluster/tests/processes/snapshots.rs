@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_client::{Client, limit};
-use quorate_node::log::SegmentId;
+use quorate_node::internals::log::SegmentId;
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::health::agree;
 use quorate_tests::harness::operator::{apply, init_cluster, yearly};

@@ -14,12 +14,12 @@ use quorate_backup::Reader;
 use quorate_core::{
     Answer, Check, Cost, Fingerprint, GroupId, Limit, LimitAnswer, Shard, ShardEntry, label_snapshot_for_backup,
 };
-use quorate_node::backup::Salvage;
-use quorate_node::control::{COMMANDS_VERSION, ControlState};
-use quorate_node::disk::RealDisk;
-use quorate_node::log::dump::LogDump;
-use quorate_node::log::{EntryKind, Marks};
-use quorate_node::raft::snapshots::SnapshotFiles;
+use quorate_node::internals::backup::Salvage;
+use quorate_node::internals::control::{COMMANDS_VERSION, ControlState};
+use quorate_node::internals::disk::RealDisk;
+use quorate_node::internals::log::dump::LogDump;
+use quorate_node::internals::log::{EntryKind, Marks};
+use quorate_node::internals::raft::snapshots::SnapshotFiles;
 
 fn fixtures() -> Vec<PathBuf> {
     let all = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures")).expect("there are fixtures");

@@ -91,9 +91,9 @@ fn copies_in_packages_match_their_originals() {
     let root = files::root();
     let licences = packages().into_iter().map(|package| ("LICENSE", package.join("LICENSE")));
     let others = [
-        ("deploy/starter-policies.toml", "crates/node/src/bin/quorated/dev/starter-policies.toml"),
-        ("deploy/adapter-policy.toml", "crates/node/src/bin/quorated/dev/adapter-policy.toml"),
-        ("deploy/adapter-policy-aligned.toml", "crates/node/src/bin/quorated/dev/adapter-policy-aligned.toml"),
+        ("deploy/starter-policies.toml", "crates/node/src/commands/dev/starter-policies.toml"),
+        ("deploy/adapter-policy.toml", "crates/node/src/commands/dev/adapter-policy.toml"),
+        ("deploy/adapter-policy-aligned.toml", "crates/node/src/commands/dev/adapter-policy-aligned.toml"),
         ("LICENSE", "clients/python/LICENSE"),
         ("LICENSE", "clients/node/LICENSE"),
     ];

@@ -3,10 +3,10 @@
 use std::fs;
 use std::sync::Arc;
 
-use quorate_node::clock::Wall;
-use quorate_node::disk::Space;
-use quorate_node::metrics::{self, MemberReading, Reading};
-use quorate_node::settings::{SETTINGS, Setting, Settings, Sources, load};
+use quorate_node::internals::clock::Wall;
+use quorate_node::internals::disk::Space;
+use quorate_node::internals::metrics::{self, MemberReading, Reading};
+use quorate_node::internals::settings::{SETTINGS, Setting, Settings, Sources, load};
 
 use crate::files::{self, read};
 

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use quorate_core::{Index, Position, ShardCommand, ShardEntry, ShardId, };
+use quorate_core::{Index, Position, ShardCommand, ShardEntry, ShardId};
 use quorate_law::Time;
 
 use super::never_over::{BucketRefund, ModelResults};

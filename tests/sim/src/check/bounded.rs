@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use quorate_client::ErrorKind;
 use quorate_core::{ShardCommand, ShardId};
-use quorate_node::caps::{APPEND_TIMEOUT, LOG_QUEUE_BYTES, MEMORY_BYTES_PER_KEY, SESSION_MIN_BYTES};
+use quorate_node::internals::caps::{APPEND_TIMEOUT, LOG_QUEUE_BYTES, MEMORY_BYTES_PER_KEY, SESSION_MIN_BYTES};
 use quorate_proto::v1::ReplicaStatus;
 
 use super::whole::Whole;

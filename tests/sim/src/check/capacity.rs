@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{
     AlgorithmDef, Answer, Applied, Budget, BudgetStatus, Idempotent, Owner, PolicyDef, PolicyId, Position, Retention,
-    Shard, ShardCommand,  caps,
+    Shard, ShardCommand, caps,
 };
 
 use super::whole::Full;
@@ -112,7 +112,8 @@ impl DenialQuota {
         }
         self.expiries.retain(|until| now < *until);
         self.expiries.extend(retention.ttl().map(|ttl| now + ttl.0));
-        let bound = before.totals[&Budget::IdempotencyKeys].1.max(after.inspect().budget(Budget::IdempotencyKeys).bound);
+        let bound =
+            before.totals[&Budget::IdempotencyKeys].1.max(after.inspect().budget(Budget::IdempotencyKeys).bound);
         match self.expiries.len() as u64 {
             count if count * DENIAL_BYTES > denial_quota(bound) => {
                 Err(format!("{count} denials are stored under a bound of {bound} bytes"))
@@ -159,7 +160,12 @@ impl Room {
             has_shares: shard.version().rules().shares,
             has_reserve: shard.inspect().bounds_generation() > 0,
             totals: totals.into(),
-            held: shard.inspect().memory_shares().into_iter().map(|share| ((share.budget, share.owner), share.held)).collect(),
+            held: shard
+                .inspect()
+                .memory_shares()
+                .into_iter()
+                .map(|share| ((share.budget, share.owner), share.held))
+                .collect(),
             without_log: without_log.map(|policy| policy.id).collect(),
             with_credits: shard.policy_defs().iter().filter(|it| it.credits).map(|it| Owner::Policy(it.id)).collect(),
             evicted: shard.usage().evicted,

@@ -2,8 +2,8 @@
 //! [`digests`](super::digests) checks that no corrupt snapshot is loaded.
 
 use quorate_core::GroupId;
-use quorate_node::node::Node;
-use quorate_node::services::Cluster;
+use quorate_node::internals::node::Node;
+use quorate_node::internals::services::Cluster;
 
 use super::CheckResult;
 use crate::common::layout::MachineId;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_core::ShardId;
-use quorate_node::control::ControlState;
+use quorate_node::internals::control::ControlState;
 
 use super::CheckResult;
 use super::observations::Observations;

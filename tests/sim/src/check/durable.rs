@@ -8,9 +8,9 @@
 //! A replica's stored vote also never goes back, whatever restarts, moves and splits happen in between.
 
 use quorate_core::GroupId;
-use quorate_node::disk::MemoryDisk;
-use quorate_node::log::{Ballot, Marks};
-use quorate_node::settings;
+use quorate_node::internals::disk::MemoryDisk;
+use quorate_node::internals::log::{Ballot, Marks};
+use quorate_node::internals::settings;
 
 use super::CheckResult;
 use super::observations::Observations;
@@ -82,7 +82,7 @@ fn has_majority(seen: &Observations, group: GroupId, surviving: &[(GroupId, Mark
 #[cfg(test)]
 mod tests {
     use quorate_core::{NodeId, Term};
-    use quorate_node::log::EntryId;
+    use quorate_node::internals::log::EntryId;
 
     use super::*;
     use crate::check::observations::AppliedEntry;

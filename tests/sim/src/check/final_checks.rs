@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_client::{DecidedBy, ErrorKind};
 use quorate_core::{GroupId, PolicyDefs, Receipt, ShardEntry, ShardId};
-use quorate_node::log::EntryKind;
+use quorate_node::internals::log::EntryKind;
 
 use super::cluster_view::Committed;
 use super::observations::Observations;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use quorate_client::ErrorKind;
 use quorate_core::{GroupId, NodeId, PolicyVersion, ShardEntry, ShardVersion};
-use quorate_node::control::{ControlState, MembershipState, ShardInfo};
-use quorate_node::log::EntryKind;
+use quorate_node::internals::control::{ControlState, MembershipState, ShardInfo};
+use quorate_node::internals::log::EntryKind;
 use quorate_proto::v1::ReplicaStatus;
 
 use super::observations::Observations;

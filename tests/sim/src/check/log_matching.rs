@@ -2,11 +2,11 @@
 //! membership entry that it covers.
 
 use quorate_core::GroupId;
-use quorate_node::disk::MemoryDisk;
-use quorate_node::identity::ClusterId;
-use quorate_node::log::EntryKind;
-use quorate_node::raft::SnapshotMeta;
-use quorate_node::raft::snapshots::SnapshotFiles;
+use quorate_node::internals::disk::MemoryDisk;
+use quorate_node::internals::identity::ClusterId;
+use quorate_node::internals::log::EntryKind;
+use quorate_node::internals::raft::SnapshotMeta;
+use quorate_node::internals::raft::snapshots::SnapshotFiles;
 
 use super::CheckResult;
 use super::observations::{AppliedEntry, Observations};

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use quorate_core::{NodeId, ShardId};
-use quorate_node::services::admin::assemble;
+use quorate_node::internals::services::admin::assemble;
 
 use super::CheckResult;
 use super::observations::Observations;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_core::{Epoch, GroupId, NodeId, PolicyVersion, ShardId};
-use quorate_node::control::ControlState;
-use quorate_node::identity::ClusterId;
-use quorate_node::log::Ballot;
+use quorate_node::internals::control::ControlState;
+use quorate_node::internals::identity::ClusterId;
+use quorate_node::internals::log::Ballot;
 
 use super::cluster_view::Committed;
 use super::leader_lease::GrantedLeases;

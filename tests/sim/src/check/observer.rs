@@ -13,13 +13,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_backup::Reader;
 use quorate_core::{GroupId, NodeId, PolicyVersion, ShardEntry, ShardVersion};
-use quorate_node::control::ControlState;
-use quorate_node::log::dump::{Payload, decode_payload};
-use quorate_node::log::{Entry, EntryKind};
-use quorate_node::node::Node;
-use quorate_node::raft::messages::{Appended, Message as _};
-use quorate_node::raft::types::Vote;
-use quorate_node::services::Cluster;
+use quorate_node::internals::control::ControlState;
+use quorate_node::internals::log::dump::{Payload, decode_payload};
+use quorate_node::internals::log::{Entry, EntryKind};
+use quorate_node::internals::node::Node;
+use quorate_node::internals::raft::messages::{Appended, Message as _};
+use quorate_node::internals::raft::Vote;
+use quorate_node::internals::services::Cluster;
 use quorate_proto::v1::peer_request::Kind;
 
 use super::bounded::{GrowthCheck, PurgeCheck};
@@ -335,7 +335,7 @@ fn append_sender(append: &Bytes) -> Option<(u64, NodeId)> {
 mod tests {
     use quorate_backup::{Group, Head, Writer};
     use quorate_core::{Index, PolicyDefs, Shard, ShardId, Stamp, Term};
-    use quorate_node::log::EntryId;
+    use quorate_node::internals::log::EntryId;
     use quorate_proto::v1::ReplicaStatus;
 
     use super::*;

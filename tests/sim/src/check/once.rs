@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use quorate_core::{CheckKind, Fingerprint, Index, Position, ShardCommand, ShardId, };
+use quorate_core::{CheckKind, Fingerprint, Index, Position, ShardCommand, ShardId};
 use quorate_proto::v1::ended::Cause;
 use quorate_proto::{trailers, v1};
 use tonic::Code;

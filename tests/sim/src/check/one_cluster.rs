@@ -1,7 +1,7 @@
 //! Part of the checker `nodes come and go`: the nodes of a world found at most one cluster, and nodes that lost their
 //! disks stay outside any cluster while the first one has no majority.
 
-use quorate_node::identity::ClusterId;
+use quorate_node::internals::identity::ClusterId;
 use quorate_proto::v1::IdentifyResponse;
 
 use super::CheckResult;

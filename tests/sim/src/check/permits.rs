@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_core::ShardId;
-use quorate_node::caps::CLOCK_MAX_UNCERTAINTY;
+use quorate_node::internals::caps::CLOCK_MAX_UNCERTAINTY;
 
 use super::never_over::ModelResults;
 use super::once::Once;

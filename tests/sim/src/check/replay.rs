@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use quorate_core::{
-    CheckKind, Fingerprint, Index, Limit, PolicyChange, PolicyDefs,  Position, Revision, ShardCommand, ShardEntry,
+    CheckKind, Fingerprint, Index, Limit, PolicyChange, PolicyDefs, Position, Revision, ShardCommand, ShardEntry,
     ShardId, ShardVersion, Term, caps,
 };
 use quorate_law::log_generator::install;

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use quorate_core::{ShardId, Term};
-use quorate_node::caps;
+use quorate_node::internals::caps;
 
 use super::{CheckResult, Logs};
 use crate::common::coverage::{Coverage, Fault};

@@ -2,7 +2,7 @@
 //! which the operator may still roll back to, could not read it.
 
 use quorate_core::{GroupId, ShardEntry, ShardVersion};
-use quorate_node::log::{Entry, EntryKind};
+use quorate_node::internals::log::{Entry, EntryKind};
 
 use super::CheckResult;
 use super::observations::Observations;
@@ -40,7 +40,7 @@ pub fn has_reached(seen: &Observations, group: GroupId, version: ShardVersion) -
 
 #[cfg(test)]
 mod tests {
-    use quorate_node::log::EntryId;
+    use quorate_node::internals::log::EntryId;
 
     use super::*;
     use crate::check::observations::AppliedEntry;

@@ -111,7 +111,11 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
             if cut != Some(Cut::Fixed)
                 && (shard.bounds().keys < capacity.keys || shard.bounds().log_bytes < capacity.log_bytes)
             {
-                cut = Some(if shard.inspect().bounds_generation() == 0 { Cut::Fixed } else { Cut::Resized(entry.observed_at) });
+                cut = Some(if shard.inspect().bounds_generation() == 0 {
+                    Cut::Fixed
+                } else {
+                    Cut::Resized(entry.observed_at)
+                });
             }
             cut.take_if(|_| !capacity::is_nearly_full(&shard));
             whole.shrunk.extend(cut.map(|cut| (*index, cut)));

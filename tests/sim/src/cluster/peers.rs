@@ -9,10 +9,12 @@ use futures::future::{BoxFuture, FutureExt as _, TryFutureExt as _, ready};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use quorate_core::{GroupId, Index, NodeId};
-use quorate_node::identity::Identity;
-use quorate_node::node::Node;
-use quorate_node::services::NO_CLUSTER;
-use quorate_node::transport::{Call, CallError, Directory, JoinError, JoinTransport, SnapshotOut, Transport};
+use quorate_node::internals::identity::Identity;
+use quorate_node::internals::node::Node;
+use quorate_node::internals::services::NO_CLUSTER;
+use quorate_node::internals::transport::{
+    Call, CallError, Directory, JoinError, JoinTransport, SnapshotOut, Transport,
+};
 use quorate_proto::v1;
 use quorate_proto::v1::peer_request::Kind;
 use tokio::sync::oneshot;

@@ -3,14 +3,14 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_node::clock::{Clock, Monotonic, Wall};
+use quorate_node::internals::clock::{Clock, Monotonic, Wall};
 use tokio::time::Instant;
 
 /// The correct wall-clock time at the start of a run, in microseconds since the Unix epoch. It is 14 s before
 /// Friday, 1 January 2027 in UTC, so that every kind of calendar window can end during a run.
 pub const EPOCH: i64 = 1_798_761_586_000_000;
 /// The time for which a node may still use a sample of another node's clock, plus a margin, in microseconds.
-const SAMPLE_TTL_US: i64 = quorate_node::caps::CLOCK_SAMPLE_TTL.0 + 2_000_000;
+const SAMPLE_TTL_US: i64 = quorate_node::internals::caps::CLOCK_SAMPLE_TTL.0 + 2_000_000;
 /// The drift of a stopped clock, in microseconds per second.
 pub const STOPPED_DRIFT: i64 = -1_000_000;
 

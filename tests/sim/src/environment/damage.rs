@@ -11,10 +11,10 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use quorate_core::GroupId;
-use quorate_node::disk::MemoryDisk;
-use quorate_node::log::Marks;
-use quorate_node::log::dump::LogDump;
-use quorate_node::settings;
+use quorate_node::internals::disk::MemoryDisk;
+use quorate_node::internals::log::Marks;
+use quorate_node::internals::log::dump::LogDump;
+use quorate_node::internals::settings;
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
@@ -231,8 +231,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     use quorate_core::{NodeId, Term};
-    use quorate_node::identity::{ClusterId, Identity};
-    use quorate_node::log::{Ballot, Log, LogSettings, SegmentId};
+    use quorate_node::internals::identity::{ClusterId, Identity};
+    use quorate_node::internals::log::{Ballot, Log, LogSettings, SegmentId};
     use rand::SeedableRng as _;
 
     use super::*;

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_node::disk::MemoryDisk;
+use quorate_node::internals::disk::MemoryDisk;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 

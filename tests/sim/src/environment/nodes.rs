@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use quorate_node::identity::Identity;
-use quorate_node::node::Node;
-use quorate_node::services::NO_CLUSTER;
-use quorate_node::transport::Handler;
+use quorate_node::internals::identity::Identity;
+use quorate_node::internals::node::Node;
+use quorate_node::internals::services::NO_CLUSTER;
+use quorate_node::internals::transport::Handler;
 
 use crate::common::layout::MachineId;
 

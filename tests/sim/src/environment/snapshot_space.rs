@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use quorate_core::GroupId;
-use quorate_node::disk::{Device, Disk, File, Files, Job, Space};
+use quorate_node::internals::disk::{Device, Disk, File, Files, Job, Space};
 
 /// The group that has no space for snapshots on any disk, if there is one. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -93,10 +93,10 @@ impl Files for LimitedFiles<'_> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_node::disk::MemoryDisk;
-    use quorate_node::identity::ClusterId;
-    use quorate_node::raft::SnapshotMeta;
-    use quorate_node::raft::snapshots::SnapshotFiles;
+    use quorate_node::internals::disk::MemoryDisk;
+    use quorate_node::internals::identity::ClusterId;
+    use quorate_node::internals::raft::SnapshotMeta;
+    use quorate_node::internals::raft::snapshots::SnapshotFiles;
 
     use super::*;
     use crate::common::runtime::runtime;

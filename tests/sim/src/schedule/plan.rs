@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_node::caps::MEMORY_BYTES_PER_KEY;
-use quorate_node::control::COMMANDS_VERSION;
-use quorate_node::settings::{self, RaftSettings, Settings};
+use quorate_node::internals::caps::MEMORY_BYTES_PER_KEY;
+use quorate_node::internals::control::COMMANDS_VERSION;
+use quorate_node::internals::settings::{self, RaftSettings, Settings};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_node::caps::PEER_SILENCE_TIMEOUT;
+use quorate_node::internals::caps::PEER_SILENCE_TIMEOUT;
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;

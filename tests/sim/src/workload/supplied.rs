@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_core::{AlgorithmDef, PolicyDef,  Portion};
+use quorate_core::{AlgorithmDef, PolicyDef, Portion};
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 

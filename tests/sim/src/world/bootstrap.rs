@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
-use quorate_node::node::Node;
-use quorate_node::services::{Admin, Cluster};
-use quorate_node::settings;
+use quorate_node::internals::node::Node;
+use quorate_node::internals::services::{Admin, Cluster};
+use quorate_node::internals::settings;
 use quorate_proto::v1;
 use quorate_proto::v1::admin_server::Admin as _;
 use rand::RngExt as _;

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_core::NodeId;
-use quorate_node::services::Cluster as _;
+use quorate_node::internals::services::Cluster as _;
 use quorate_proto::v1;
 use tonic::{Code, Status};
 
@@ -23,7 +23,7 @@ const FOREVER_US: i64 = 1_000_000_000;
 
 /// Calls `test` with a healthy, idle cluster. Drained nodes stay down.
 fn with_cluster(nodes: usize, test: impl FnOnce(&mut World)) {
-    quorate_node::raft::runtime::seed_thread(Some(2));
+    quorate_node::internals::raft::runtime::seed_thread(Some(2));
     let options = Options { seed: 2, theme: Some(Theme::Sick), nodes: Some(nodes), ..Options::default() };
     let mut world = World::new(&options);
     (world.plan.replicas, world.keeps_drained_down) = (3, true);
@@ -36,7 +36,7 @@ fn with_cluster(nodes: usize, test: impl FnOnce(&mut World)) {
     world.run_for(6_000_000);
     test(&mut world);
     std::mem::forget(world);
-    quorate_node::raft::runtime::seed_thread(None);
+    quorate_node::internals::raft::runtime::seed_thread(None);
 }
 
 fn drain(node: u64) -> Request {

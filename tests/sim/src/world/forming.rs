@@ -1,8 +1,8 @@
 //! The first and the last phase of a run whose nodes have `initial_members`: forming the cluster under faults, and
 //! losing all disks but one.
 
-use quorate_node::control::MembershipState;
-use quorate_node::settings;
+use quorate_node::internals::control::MembershipState;
+use quorate_node::internals::settings;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};

@@ -8,8 +8,8 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use quorate_core::{GroupId, NodeId};
-use quorate_node::caps::LEADER_MIN_UPTIME;
-use quorate_node::services::Admin;
+use quorate_node::internals::caps::LEADER_MIN_UPTIME;
+use quorate_node::internals::services::Admin;
 use quorate_proto::v1;
 use quorate_proto::v1::admin_server::Admin as _;
 use rand::RngExt as _;

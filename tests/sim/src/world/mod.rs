@@ -130,7 +130,7 @@ pub struct World {
 
 /// Runs one world. The world is leaked, because dropping it is slow and its process exits after this one run.
 pub fn run(options: &Options) -> RunResult {
-    quorate_node::raft::runtime::seed_thread(Some(options.seed ^ 0x7a5e_ed00));
+    quorate_node::internals::raft::runtime::seed_thread(Some(options.seed ^ 0x7a5e_ed00));
     #[cfg(feature = "planted")]
     quorate_core::planted::plant(options.planted);
     let mut world = World::new(options);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_node::services::{Admin, Cluster as _};
+use quorate_node::internals::services::{Admin, Cluster as _};
 use quorate_proto::v1::admin_server::Admin as _;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom as _;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use quorate_core::{GroupId, NodeId};
-use quorate_node::control::{COMMANDS_VERSION, ControlState, MembershipState, NodeInfo};
-use quorate_node::node::Node;
-use quorate_node::services::{Admin, Cluster as _};
+use quorate_node::internals::control::{COMMANDS_VERSION, ControlState, MembershipState, NodeInfo};
+use quorate_node::internals::node::Node;
+use quorate_node::internals::services::{Admin, Cluster as _};
 use quorate_proto::v1;
 use quorate_proto::v1::admin_server::Admin as _;
 use quorate_proto::v1::shards_server::Shards as _;

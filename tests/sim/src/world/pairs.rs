@@ -10,7 +10,7 @@
 //! which also knows what a full disk will do later. `stays up` goes by the clients' checks, whatever the answer was.
 
 use quorate_core::{GroupId, NodeId};
-use quorate_node::control::ControlState;
+use quorate_node::internals::control::ControlState;
 use quorate_proto::{trailers, v1};
 use rand::RngExt as _;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};

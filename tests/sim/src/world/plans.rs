@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_node::services::Cluster as _;
+use quorate_node::internals::services::Cluster as _;
 use quorate_proto::convert::plan_change_to_wire;
 use quorate_proto::v1;
 use quorate_proto::v1::plans_server::Plans as _;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_node::caps::{LEADER_BACKOFF_MAX, LEADER_MIN_UPTIME};
-use quorate_node::node::Node;
-use quorate_node::services::Cluster;
+use quorate_node::internals::caps::{LEADER_BACKOFF_MAX, LEADER_MIN_UPTIME};
+use quorate_node::internals::node::Node;
+use quorate_node::internals::services::Cluster;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};

@@ -6,8 +6,8 @@
 use std::io::Write as _;
 use std::sync::Arc;
 
-use quorate_node::backup::{self, Contents};
-use quorate_node::control::COMMANDS_VERSION;
+use quorate_node::internals::backup::{self, Contents};
+use quorate_node::internals::control::COMMANDS_VERSION;
 
 use super::{PHASE_TIMEOUT_US, World};
 use crate::check::cluster_view::Committed;

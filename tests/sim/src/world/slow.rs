@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use quorate_node::services::Cluster;
+use quorate_node::internals::services::Cluster;
 use quorate_proto::v1::NodeStatus;
 
 use super::World;

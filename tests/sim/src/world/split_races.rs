@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_client::Client;
 use quorate_core::{GroupId, HashRange, Index, NodeId, RingSecret};
-use quorate_node::control::{ControlState, ShardInfo};
-use quorate_node::services::Cluster;
-use quorate_node::settings;
+use quorate_node::internals::control::{ControlState, ShardInfo};
+use quorate_node::internals::services::Cluster;
+use quorate_node::internals::settings;
 use quorate_proto::v1;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;

@@ -1,8 +1,8 @@
 //! The operator's splits, and the faults that aim at them.
 
 use quorate_core::ShardId;
-use quorate_node::control::ControlState;
-use quorate_node::settings;
+use quorate_node::internals::control::ControlState;
+use quorate_node::internals::settings;
 use quorate_proto::v1;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;

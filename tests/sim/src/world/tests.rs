@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use quorate_core::NodeId;
-use quorate_node::control::{ControlCommand, SERVING_VERSION};
-use quorate_node::services::Cluster as _;
+use quorate_node::internals::control::{ControlCommand, SERVING_VERSION};
+use quorate_node::internals::services::Cluster as _;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 
@@ -26,12 +26,12 @@ fn may_fail(world: &mut World, why: &str) -> bool {
 
 /// Calls `test` with a one-node world that has not started. The world is then leaked, as in a real run.
 fn with_world(test: impl FnOnce(&mut World)) {
-    quorate_node::raft::runtime::seed_thread(Some(1));
+    quorate_node::internals::raft::runtime::seed_thread(Some(1));
     let mut world = World::new(&Options { seed: 1, theme: Some(Theme::Any), nodes: Some(1), ..Options::default() });
     world.machines[0].role = Role::Node;
     test(&mut world);
     std::mem::forget(world);
-    quorate_node::raft::runtime::seed_thread(None);
+    quorate_node::internals::raft::runtime::seed_thread(None);
 }
 
 /// Starts the node and bootstraps a one-node cluster.

@@ -1,8 +1,8 @@
 //! Upgrades a cluster that was founded below the serving version. Its nodes must raise it by themselves, whichever of them
 //! are killed meanwhile.
 
-use quorate_node::control::SERVING_VERSION;
-use quorate_node::settings;
+use quorate_node::internals::control::SERVING_VERSION;
+use quorate_node::internals::settings;
 use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 

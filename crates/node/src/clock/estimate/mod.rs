@@ -35,7 +35,7 @@ use crate::caps;
 
 /// One reading of a voter's wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sample {
+pub(crate) struct Sample {
     /// The local monotonic time at which the request was sent.
     pub asked: Monotonic,
     /// The local monotonic time at which the response arrived.
@@ -58,7 +58,7 @@ impl Sample {
 
 /// One node's estimate of the cluster clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Estimate {
+pub(crate) struct Estimate {
     /// The cluster clock minus the local monotonic clock, in microseconds.
     pub offset: i64,
     /// True once a majority of clocks has been sampled. Until then the estimate is this node's own wall clock, which
@@ -77,14 +77,14 @@ pub struct Estimate {
 
 impl Estimate {
     /// Converts a local monotonic time to cluster time.
-    pub fn at(&self, now: Monotonic) -> Stamp {
+    pub(crate) fn at(&self, now: Monotonic) -> Stamp {
         Stamp(now.0.saturating_add(self.offset).clamp(0, quorate_core::caps::LONGEST_US))
     }
 }
 
 /// Computes an [`Estimate`] from samples of the voters' clocks.
 #[derive(Clone, Debug)]
-pub struct Estimator {
+pub(crate) struct Estimator {
     me: NodeId,
     voters: BTreeSet<NodeId>,
     /// Nodes that are about to become voters.
@@ -106,7 +106,7 @@ pub struct Estimator {
 
 impl Estimator {
     /// Creates an estimator with no known voters. The initial estimate is this node's own wall clock.
-    pub fn new(me: NodeId, now: Monotonic, wall: Wall) -> Estimator {
+    pub(crate) fn new(me: NodeId, now: Monotonic, wall: Wall) -> Estimator {
         let estimate = Estimate { offset: wall.0.saturating_sub(now.0), ..Estimate::default() };
         let (voters, incoming, samples, last_response) = Default::default();
         Estimator {
@@ -130,17 +130,17 @@ impl Estimator {
     }
 
     /// Sets the voters of the control group.
-    pub fn set_voters(&mut self, voters: Vec<NodeId>) {
+    pub(crate) fn set_voters(&mut self, voters: Vec<NodeId>) {
         self.voters = voters.into_iter().collect();
     }
 
     /// Sets the nodes that are about to become voters. Each counts as soon as its clock has been sampled.
-    pub fn set_incoming_voters(&mut self, incoming: BTreeSet<NodeId>) {
+    pub(crate) fn set_incoming_voters(&mut self, incoming: BTreeSet<NodeId>) {
         self.incoming = incoming;
     }
 
     /// Returns the most recent estimate.
-    pub fn current(&self) -> Estimate {
+    pub(crate) fn current(&self) -> Estimate {
         self.estimate
     }
 
@@ -150,7 +150,7 @@ impl Estimator {
     }
 
     /// Returns the current and incoming voters, except this node.
-    pub fn others(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn others(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.voters.union(&self.incoming).copied().filter(|&node| node != self.me)
     }
 
@@ -161,7 +161,7 @@ impl Estimator {
 
     /// Records a voter's response. A response with too long a round trip is too imprecise to use as a sample, but still
     /// shows that the voter is reachable.
-    pub fn record_sample(&mut self, voter: NodeId, sample: Sample) {
+    pub(crate) fn record_sample(&mut self, voter: NodeId, sample: Sample) {
         let answered = self.last_response.entry(voter).or_insert(sample.answered);
         *answered = sample.answered.max(*answered);
         let is_precise = |sample: &Sample| sample.round_trip() <= caps::CLOCK_MAX_ROUND_TRIP;
@@ -188,7 +188,7 @@ impl Estimator {
     }
 
     /// Records a stamp found in a log: the current time is at least that late.
-    pub fn observe_stamp(&mut self, now: Monotonic, stamp: Stamp) {
+    pub(crate) fn observe_stamp(&mut self, now: Monotonic, stamp: Stamp) {
         if quorate_core::planted!(LastStampForgotten) {
             return;
         }
@@ -200,7 +200,7 @@ impl Estimator {
     }
 
     /// Discards expired samples and samples from non-voters, then updates the offset if samples from a majority remain.
-    pub fn estimate(&mut self, now: Monotonic, own: Wall) -> Estimate {
+    pub(crate) fn estimate(&mut self, now: Monotonic, own: Wall) -> Estimate {
         let is_voter = |node: &NodeId| self.voters.contains(node) || self.incoming.contains(node);
         self.samples.retain(|node, sample| is_voter(node) && now.since(sample.answered) <= caps::CLOCK_SAMPLE_TTL);
         self.last_response.retain(|node, answered| is_voter(node) && now.since(*answered) <= caps::CLOCK_SAMPLE_TTL);

@@ -51,7 +51,7 @@ const LINK_WARNINGS: [&str; 3] = [LINK_DOWN, "isolated", "network_unstable"];
 
 /// An action for the control group's leader to execute.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Step {
+pub(crate) enum Step {
     /// Commit this command in the control group.
     Agree(ControlCommand),
     /// Ask the shard's leader to change its Raft membership to `replicas`, then commit the completion of the move.
@@ -75,7 +75,7 @@ pub enum Step {
 }
 
 /// Returns the steps to execute next, or an empty list if the cluster is balanced.
-pub fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> Vec<Step> {
+pub(crate) fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> Vec<Step> {
     let ranking = ranking(Ranking::default(), state, status, None);
     next_with_backoff(state, status, &CrashBackoff::default(), Leaders::Spread, &ranking)
 }

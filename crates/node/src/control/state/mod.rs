@@ -24,7 +24,7 @@ use super::version::Feature;
 use crate::caps;
 use crate::identity::ClusterId;
 
-pub use super::refusal::ControlRefusal;
+pub(crate) use super::refusal::ControlRefusal;
 pub use super::topology::{MembershipState, NodeInfo, ShardInfo};
 
 /// The cluster's replicated metadata.

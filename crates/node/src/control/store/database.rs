@@ -34,7 +34,7 @@ use crate::control::parts::Parts;
 use crate::mutex::locked;
 
 /// The production [`ControlStore`], backed by sled.
-pub struct SledControlStore {
+pub(crate) struct SledControlStore {
     path: PathBuf,
     /// `None` after a rewrite that has failed or was interrupted.
     pub(super) open: tokio::sync::Mutex<Option<Database>>,
@@ -58,7 +58,7 @@ impl fmt::Debug for SledControlStore {
 impl SledControlStore {
     /// Makes sled allocate its global histograms, 20 MiB of zeros that it never uses. Call this early in a program:
     /// fresh memory is already zero and stays untouched, whereas memory that was used before must be cleared.
-    pub fn preallocate() {
+    pub(crate) fn preallocate() {
         // sled is built without metrics, so this prints nothing.
         drop(sled::Config::new().print_profile_on_drop(true));
     }
@@ -67,7 +67,7 @@ impl SledControlStore {
     ///
     /// # Errors
     /// Fails if the database or the disk fails, or another process keeps the database locked.
-    pub async fn open(path: &Path) -> Result<Self, StoreError> {
+    pub(crate) async fn open(path: &Path) -> Result<Self, StoreError> {
         let deadline = Instant::now() + caps::CONTROL_LOCK_TIMEOUT;
         loop {
             match Self::try_open(path).await {
@@ -88,7 +88,7 @@ impl SledControlStore {
     ///
     /// # Errors
     /// Fails if the files cannot be accessed, or another process keeps the database locked.
-    pub async fn open_or_reset(path: &Path) -> Result<Self, StoreError> {
+    pub(crate) async fn open_or_reset(path: &Path) -> Result<Self, StoreError> {
         let verified = async {
             let store = Self::open(path).await?;
             store.load().await.map(|_| store)
@@ -116,7 +116,7 @@ impl SledControlStore {
     ///
     /// # Errors
     /// Fails if the copy cannot be created, opened or removed.
-    pub async fn read_copy(path: &Path, copy_dir: &Path) -> io::Result<Option<Parts>> {
+    pub(crate) async fn read_copy(path: &Path, copy_dir: &Path) -> io::Result<Option<Parts>> {
         tokio::fs::DirBuilder::new().mode(0o700).create(copy_dir).await?;
         let (from, to) = (path.to_owned(), copy_dir.to_owned());
         let read = async {

@@ -22,11 +22,11 @@ use bytes::Bytes;
 use crate::caps;
 use crate::control::parts::Parts;
 
-pub use self::database::SledControlStore;
+pub(crate) use self::database::SledControlStore;
 pub use self::memory::MemoryControlStore;
 
 /// The name of the control database's directory within the data directory.
-pub const CONTROL_DIR: &str = "control";
+pub(crate) const CONTROL_DIR: &str = "control";
 
 /// A failure of the control store. The node cannot continue after one.
 #[derive(Debug, thiserror::Error)]

@@ -66,7 +66,7 @@ pub fn run(settings: Settings, env: impl FnOnce(Environment) -> Environment) -> 
 /// # Errors
 ///
 /// Fails in the same cases as [`run`].
-pub fn run_with_tls(config: Config, tls: NodeTls, env: impl FnOnce(Environment) -> Environment) -> Result<(), Failure> {
+pub(crate) fn run_with_tls(config: Config, tls: NodeTls, env: impl FnOnce(Environment) -> Environment) -> Result<(), Failure> {
     run_boxed(config, tls, Box::new(env))
 }
 

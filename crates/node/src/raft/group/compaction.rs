@@ -22,7 +22,7 @@ where
     ///
     /// Only applied entries count toward the threshold, because a snapshot covers no others. They keep counting until a
     /// snapshot covers them, because a snapshot request is ignored while another snapshot is being written.
-    pub async fn run_compaction(self, period: Duration, threshold: impl Fn() -> u64) {
+    pub(crate) async fn run_compaction(self, period: Duration, threshold: impl Fn() -> u64) {
         let marks = || {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();

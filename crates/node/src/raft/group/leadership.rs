@@ -68,13 +68,13 @@ where
     }
 
     /// Returns the ID of the node that holds this replica.
-    pub fn node(&self) -> NodeId {
+    pub(crate) fn node(&self) -> NodeId {
         self.me
     }
 
     /// Sets whether this node may lead the group. Pass false if the node cannot do a leader's work: it then starts no
     /// elections, and transfers leadership if it has it.
-    pub async fn set_electable(&self, should_lead: bool) {
+    pub(crate) async fn set_electable(&self, should_lead: bool) {
         if quorate_core::planted!(ElectionsStayOff) && should_lead {
             return;
         }
@@ -116,13 +116,13 @@ where
 
     /// Transfers leadership to the most suitable follower, if this node is the leader. Returns once another node leads,
     /// or after a timeout.
-    pub async fn transfer_leadership(&self) {
+    pub(crate) async fn transfer_leadership(&self) {
         self.offer_leadership(self.successors().into_iter().map(|successor| successor.node).collect()).await;
     }
 
     /// Transfers leadership to the voter `target`, if this node is the leader. Returns once another node leads, or
     /// after a timeout.
-    pub async fn transfer_leadership_to(&self, target: NodeId) {
+    pub(crate) async fn transfer_leadership_to(&self, target: NodeId) {
         let mut successors: Vec<NodeId> = self.successors().into_iter().map(|successor| successor.node).collect();
         successors.sort_by_key(|node| *node != target);
         if successors.first() == Some(&target) {

@@ -23,7 +23,7 @@ where
     /// # Errors
     ///
     /// Fails if the group has stopped.
-    pub async fn initialize(&self, voters: &[NodeId]) -> Result<(), String> {
+    pub(crate) async fn initialize(&self, voters: &[NodeId]) -> Result<(), String> {
         match self.raft.is_initialized().await {
             Ok(false) => {}
             Ok(true) => return Ok(()),
@@ -40,7 +40,7 @@ where
     }
 
     /// Adds those of `nodes` that are not yet members as learners. Has no effect unless this node is the leader.
-    pub async fn add_learners(&self, nodes: impl Iterator<Item = NodeId>) {
+    pub(crate) async fn add_learners(&self, nodes: impl Iterator<Item = NodeId>) {
         for node in nodes {
             let known = self.raft.metrics().borrow_watched().membership_config.membership().get_node(&node).is_some();
             if known {
@@ -71,7 +71,7 @@ where
     /// # Errors
     ///
     /// Returns the reason if no step is possible right now, for example because this node is not the leader.
-    pub async fn change_membership(
+    pub(crate) async fn change_membership(
         &self,
         voters: &BTreeSet<NodeId>,
         learners: &BTreeSet<NodeId>,
@@ -138,7 +138,7 @@ where
     }
 
     /// Returns the group's voters. During a membership change, returns the new voters.
-    pub fn voters(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn voters(&self) -> BTreeSet<NodeId> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().get_joint_config().last().cloned().unwrap_or_default()
@@ -146,7 +146,7 @@ where
 
     /// Returns true if `node` has responded to this leader recently and has nearly caught up, so that it could vote
     /// immediately.
-    pub fn is_ready_to_vote(&self, node: NodeId) -> bool {
+    pub(crate) fn is_ready_to_vote(&self, node: NodeId) -> bool {
         let term = self.leadership.borrow().term;
         node == self.me || (self.lease.is_responsive(term, node) && self.is_caught_up(node))
     }

@@ -29,8 +29,8 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 pub(crate) use idle::IdleHeartbeats;
-pub use leadership::Leadership;
-pub use status::GroupStatus;
+pub(crate) use leadership::Leadership;
+pub(crate) use status::GroupStatus;
 
 use super::applied::Applied;
 use super::codec::to_entry_id;
@@ -71,7 +71,7 @@ pub enum ProposeError {
 pub(super) struct Diverged(EntryId);
 
 /// A Raft group's replica on this node. Cheap to clone.
-pub struct Group<M: RaftStateMachine<TypeConfig>> {
+pub(crate) struct Group<M: RaftStateMachine<TypeConfig>> {
     id: GroupId,
     me: NodeId,
     raft: Raft<TypeConfig, M>,
@@ -129,7 +129,7 @@ where
     /// # Errors
     ///
     /// Returns a description of the problem if the log and the state machine are inconsistent, or if the disk fails.
-    pub async fn start(
+    pub(crate) async fn start(
         log: GroupLog,
         files: SnapshotFiles,
         mut machine: M,
@@ -205,7 +205,7 @@ where
 
     /// Allows this replica to start elections as soon as its post-restart delay ends. Call this once, when the node
     /// starts serving requests: a leader elected earlier could serve no one, and would displace nodes that can.
-    pub fn enable_elections(&self) {
+    pub(crate) fn enable_elections(&self) {
         let Some(until) = self.no_votes_until else { return };
         let group = self.clone();
         task::spawn(async move {
@@ -215,17 +215,17 @@ where
     }
 
     /// Returns the group's ID.
-    pub fn id(&self) -> GroupId {
+    pub(crate) fn id(&self) -> GroupId {
         self.id
     }
 
     /// Returns the openraft handle.
-    pub fn raft(&self) -> &Raft<TypeConfig, M> {
+    pub(crate) fn raft(&self) -> &Raft<TypeConfig, M> {
         &self.raft
     }
 
     /// Returns the group's snapshot files.
-    pub fn files(&self) -> &SnapshotFiles {
+    pub(crate) fn files(&self) -> &SnapshotFiles {
         &self.files
     }
 
@@ -258,13 +258,13 @@ where
     }
 
     /// Returns true while this replica refuses to vote because it has just restarted.
-    pub fn is_withholding_votes(&self) -> bool {
+    pub(crate) fn is_withholding_votes(&self) -> bool {
         self.no_votes_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Returns true if this node holds the leader lease for `term`. No other leader can then have been elected up to
     /// this moment, which is after everything that the caller did before the call.
-    pub fn has_lease(&self, term: Term) -> bool {
+    pub(crate) fn has_lease(&self, term: Term) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         self.lease.holds(term, self.me, metrics.membership_config.membership().get_joint_config())
@@ -307,12 +307,12 @@ where
 
     /// Returns a watch channel that receives the index at which the group's log conflicts with an entry committed on
     /// this node, if that ever happens.
-    pub fn divergence(&self) -> watch::Receiver<Option<Index>> {
+    pub(crate) fn divergence(&self) -> watch::Receiver<Option<Index>> {
         self.divergence.subscribe()
     }
 
     /// Returns a watch channel of the group's leadership.
-    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+    pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
@@ -326,7 +326,7 @@ where
     /// # Errors
     ///
     /// Fails if the group has stopped. If this node is not the leader, the returned future reports that.
-    pub async fn propose(
+    pub(crate) async fn propose(
         &self,
         proposal: Bytes,
     ) -> Result<impl Future<Output = Result<Applied, ProposeError>> + Send + use<M>, ProposeError> {
@@ -350,7 +350,7 @@ where
     }
 
     /// Waits until the group has stopped. Returns the error that stopped it, or `None` after an orderly shutdown.
-    pub async fn stopped(&self) -> Option<String> {
+    pub(crate) async fn stopped(&self) -> Option<String> {
         // This channel closes after Raft's metrics, which would wake the caller for each message from the leader.
         let mut leadership = self.leadership();
         while leadership.changed().await.is_ok() {}
@@ -363,7 +363,7 @@ where
     }
 
     /// Stops the group on this node, and discards any snapshot that is still being written.
-    pub async fn shutdown(&self) {
+    pub(crate) async fn shutdown(&self) {
         let _handover = self.handover.begin().await;
         if let Err(error) = self.raft.shutdown().await {
             tracing::error!(node = self.me.0, group = self.id.0, %error, "a Raft group did not shut down cleanly");

@@ -15,7 +15,7 @@ use crate::raft::types::{LogId, TypeConfig};
 
 /// The status of a group's replica on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GroupStatus {
+pub(crate) struct GroupStatus {
     /// The current term and leader.
     pub leadership: Leadership,
     /// The index of the last entry in the log.
@@ -71,7 +71,7 @@ where
     }
 
     /// Returns the status of this replica.
-    pub fn status(&self) -> GroupStatus {
+    pub(crate) fn status(&self) -> GroupStatus {
         let leadership = *self.leadership.borrow();
         let successors = if leadership.is_self { self.successors() } else { Vec::new() };
         let latency = |voter: &Successor| {

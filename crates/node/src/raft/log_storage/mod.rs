@@ -22,14 +22,14 @@ use crate::log::{Ballot, Done, GroupLog};
 
 /// One group's openraft log storage and log reader. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct LogStorage {
+pub(crate) struct LogStorage {
     log: GroupLog,
     hold: ElectionHold,
 }
 
 impl LogStorage {
     /// Creates the storage for a group's log.
-    pub fn new(log: GroupLog) -> Self {
+    pub(crate) fn new(log: GroupLog) -> Self {
         LogStorage { log, hold: ElectionHold::default() }
     }
 
@@ -54,7 +54,7 @@ impl LogStorage {
     ///
     /// Fails if the log has failed, or if the group has lost the applied entry and since committed a different one at
     /// or before its index.
-    pub async fn reconcile_with_applied(&self, applied: Option<LogId>) -> io::Result<()> {
+    pub(crate) async fn reconcile_with_applied(&self, applied: Option<LogId>) -> io::Result<()> {
         let Some(applied) = applied else { return Ok(()) };
         let id = to_entry_id(applied);
         let marks = self.log.marks();

@@ -44,7 +44,7 @@ type AppendResult = Result<openraft::raft::AppendResult<TypeConfig>, RpcError>;
 
 /// Creates one group's network client for each peer.
 #[derive(Clone, Debug)]
-pub struct Peers {
+pub(crate) struct Peers {
     group: GroupId,
     transport: Arc<dyn Transport>,
     lease: LeaderLease,
@@ -54,7 +54,7 @@ pub struct Peers {
 
 /// One group's network client for one peer.
 #[derive(Clone, Debug)]
-pub struct Peer {
+pub(crate) struct Peer {
     group: GroupId,
     to: NodeId,
     transport: Arc<dyn Transport>,
@@ -67,7 +67,7 @@ pub struct Peer {
 
 impl Peers {
     /// Creates the client factory of `group`. Its clients report accepted appends to `lease`.
-    pub fn new(group: GroupId, transport: Arc<dyn Transport>, lease: LeaderLease) -> Self {
+    pub(crate) fn new(group: GroupId, transport: Arc<dyn Transport>, lease: LeaderLease) -> Self {
         let (hold, recoveries) = Default::default();
         Peers { group, transport, lease, hold, recoveries }
     }

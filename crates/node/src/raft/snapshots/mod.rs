@@ -36,7 +36,7 @@ use quorate_core::GroupId;
 
 pub(super) use current::current_snapshot;
 pub(crate) use directory::{DIR, clear_unfinished, groups, transient_bytes};
-pub use handle::SnapshotHandle;
+pub(crate) use handle::SnapshotHandle;
 
 use crate::caps;
 use crate::disk::{Disk, File, Files, ensure_free_space, ignore_not_found, is_data_loss, is_out_of_space};

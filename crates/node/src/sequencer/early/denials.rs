@@ -129,7 +129,7 @@ fn is_eligible(submission: &QueuedFrame) -> bool {
 
 /// A check that the leader may be able to deny from its applied state, without the log.
 #[derive(Clone, Copy, Debug)]
-pub struct DenialCandidate<'b> {
+pub(crate) struct DenialCandidate<'b> {
     /// The index of the submission in the batch, and of the command in that submission.
     pub(in crate::sequencer) at: (usize, usize),
     /// The session and sequence number of the check's frame, if it has a session.
@@ -143,7 +143,7 @@ pub struct DenialCandidate<'b> {
 
 impl DenialCandidate<'_> {
     /// Like [`Shard::deny_from_state`] for this check, with its caller's limits and floors.
-    pub fn denial(&self, state: &Shard, stamp: Stamp, limits_in_flight: u64) -> Option<Decision> {
+    pub(crate) fn denial(&self, state: &Shard, stamp: Stamp, limits_in_flight: u64) -> Option<Decision> {
         state.deny_from_state(stamp, self.frame, self.command, limits_in_flight)
     }
 }

@@ -137,7 +137,7 @@ pub(super) fn restrict(node: &mut v1::NodeStatus, caller: &Access) {
 }
 
 /// Queries every node and returns the status of the whole cluster.
-pub async fn cluster_status(cluster: &impl Cluster) -> v1::ClusterStatusResponse {
+pub(crate) async fn cluster_status(cluster: &impl Cluster) -> v1::ClusterStatusResponse {
     query_status(cluster).await
 }
 

@@ -63,15 +63,15 @@ impl TopologySnapshot {
 }
 
 /// The sending side of the channel with the current topology. The value is `None` while the node is in no cluster.
-pub type TopologySender = watch::Sender<Option<Arc<TopologySnapshot>>>;
+pub(crate) type TopologySender = watch::Sender<Option<Arc<TopologySnapshot>>>;
 
 /// The receiving side of the channel with the current topology. The value is `None` while the node is in no cluster.
-pub type TopologyReceiver = watch::Receiver<Option<Arc<TopologySnapshot>>>;
+pub(crate) type TopologyReceiver = watch::Receiver<Option<Arc<TopologySnapshot>>>;
 
 /// Counts the clients that watch the topology on this node. Each client has one stream, to one of the nodes. Clones
 /// share the count.
 #[derive(Clone, Debug, Default)]
-pub struct Subscribers(Arc<Shared>);
+pub(crate) struct Subscribers(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
@@ -83,7 +83,7 @@ struct Shared {
 
 impl Subscribers {
     /// Returns the number of open topology streams on this node.
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         locked(&self.0.by_patterns).values().sum()
     }
 
@@ -97,7 +97,7 @@ impl Subscribers {
     }
 
     /// Records that the control group's leader has just sent the cluster-wide number of clients.
-    pub fn note_total_received(&self) {
+    pub(crate) fn note_total_received(&self) {
         self.0.total_received_at.send_replace(Some(Instant::now()));
     }
 
@@ -139,7 +139,7 @@ impl Drop for Subscription {
 }
 
 /// The `Topology` gRPC service.
-pub struct Topology {
+pub(crate) struct Topology {
     topology: TopologyReceiver,
     subscribers: Subscribers,
     sets: Arc<PolicySets>,
@@ -156,7 +156,7 @@ impl fmt::Debug for Topology {
 
 impl Topology {
     /// Creates a service that streams the snapshots from `topology`, and counts its streams in `subscribers`.
-    pub fn new(topology: TopologyReceiver, subscribers: Subscribers) -> Topology {
+    pub(crate) fn new(topology: TopologyReceiver, subscribers: Subscribers) -> Topology {
         let (sets, pacer) = Default::default();
         Topology { topology, subscribers, sets, pacer, is_up_to_date: Box::new(|| true) }
     }
@@ -209,7 +209,7 @@ impl v1::topology_server::Topology for Topology {
 
 /// Builds a snapshot now and after each signal on `changes`, and publishes it if it differs from the last one. Returns
 /// when `changes` closes.
-pub async fn publish_topology(
+pub(crate) async fn publish_topology(
     mut changes: watch::Receiver<u64>,
     build: impl Fn() -> Option<TopologySnapshot> + Send + 'static,
     topology: watch::Sender<Option<Arc<TopologySnapshot>>>,

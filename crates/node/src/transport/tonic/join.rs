@@ -48,12 +48,12 @@ impl JoinTransport for TonicJoinTransport {
 
 /// The gRPC implementation of [`JoinTransport`], with the node's certificates if it has any.
 #[derive(Clone, Debug, Default)]
-pub struct TlsJoinTransport(NodeTls);
+pub(crate) struct TlsJoinTransport(NodeTls);
 
 /// The result of looking for a node at an address.
 #[derive(Debug)]
 #[non_exhaustive]
-pub enum Probe {
+pub(crate) enum Probe {
     /// A node identified itself.
     Identified(Box<v1::IdentifyResponse>),
     /// A process runs there, but it and the caller do not accept each other's credentials. Holds the reason.
@@ -64,12 +64,12 @@ pub enum Probe {
 
 impl TlsJoinTransport {
     /// Creates a transport that connects as `tls` says.
-    pub fn new(tls: NodeTls) -> Self {
+    pub(crate) fn new(tls: NodeTls) -> Self {
         TlsJoinTransport(tls)
     }
 
     /// Like [`JoinTransport::identify`], but tells a refusal from the absence of a node.
-    pub async fn probe(&self, address: &str) -> Probe {
+    pub(crate) async fn probe(&self, address: &str) -> Probe {
         match self.call_identify(address, None).await {
             Ok(response) => Probe::Identified(Box::new(response)),
             Err(error) if error.is_refusal() => Probe::Refused(error.to_string()),

@@ -35,11 +35,12 @@ use crate::tls::NodeTls;
 
 pub(crate) use self::join::announcement_of;
 pub(crate) use connection::cluster_of;
-pub use join::{Probe, TlsJoinTransport, TonicJoinTransport};
-pub use server::PeerService;
+pub use join::{TonicJoinTransport};
+pub(crate) use join::{Probe, TlsJoinTransport};
+pub(crate) use server::PeerService;
 
 /// The gRPC [`Transport`]: one node's links to all its peers.
-pub struct TonicPeers {
+pub(crate) struct TonicPeers {
     me: Identity,
     directory: Directory,
     tls: NodeTls,
@@ -65,13 +66,13 @@ impl fmt::Debug for TonicPeers {
 impl TonicPeers {
     /// Creates the transport of node `me`, which looks up its peers in `directory`. Connections are opened on first
     /// use.
-    pub fn new(me: Identity, directory: Directory) -> Self {
+    pub(crate) fn new(me: Identity, directory: Directory) -> Self {
         TonicPeers { me, directory, tls: NodeTls::default(), links: Mutex::default() }
     }
 
     /// Connects with the node's certificates.
     #[must_use]
-    pub fn with_tls(self, tls: NodeTls) -> Self {
+    pub(crate) fn with_tls(self, tls: NodeTls) -> Self {
         TonicPeers { tls, ..self }
     }
 

@@ -36,19 +36,19 @@ use crate::transport::{Call, Handler};
 type InFlight = BoxFuture<'static, v1::PeerResponse>;
 
 /// Serves the three streaming RPCs between cluster members. The bootstrap and join RPCs are served by the node itself.
-pub struct PeerService {
+pub(crate) struct PeerService {
     me: Identity,
     handler: Arc<dyn Handler>,
 }
 
 impl PeerService {
     /// Creates the service for node `me`, which passes calls to `handler`.
-    pub fn new(me: Identity, handler: Arc<dyn Handler>) -> Self {
+    pub(crate) fn new(me: Identity, handler: Arc<dyn Handler>) -> Self {
         PeerService { me, handler }
     }
 
     /// Accepts a peer's stream of calls, and returns the stream of responses.
-    pub fn exchange(
+    pub(crate) fn exchange(
         &self,
         request: Request<Streaming<v1::PeerRequests>>,
     ) -> Result<Response<ReceiverStream<Result<v1::PeerResponses, Status>>>, Status> {
@@ -64,7 +64,7 @@ impl PeerService {
     }
 
     /// Receives a snapshot from a peer and installs it.
-    pub async fn install_snapshot(
+    pub(crate) async fn install_snapshot(
         &self,
         request: Request<Streaming<v1::SnapshotPart>>,
     ) -> Result<Response<v1::PeerResponse>, Status> {
@@ -78,7 +78,7 @@ impl PeerService {
     }
 
     /// Streams a snapshot to a peer. The stream is empty if no snapshot covers the requested index yet.
-    pub async fn fetch_snapshot(
+    pub(crate) async fn fetch_snapshot(
         &self,
         request: Request<v1::FetchSnapshotRequest>,
     ) -> Result<Response<BoxStream<'static, Result<v1::SnapshotPart, Status>>>, Status> {

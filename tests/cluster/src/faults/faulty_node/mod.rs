@@ -19,11 +19,11 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use quorate_node::clock::{Clock, Monotonic, Wall};
-use quorate_node::disk::{Device, Disk, File, Files, Job, Space};
-use quorate_node::node::Environment;
-use quorate_node::node::process;
-use quorate_node::settings::{self, SETTINGS, Sources};
+use quorate_node::internals::clock::{Clock, Monotonic, Wall};
+use quorate_node::internals::disk::{Device, Disk, File, Files, Job, Space};
+use quorate_node::internals::node::Environment;
+use quorate_node::internals::node::process;
+use quorate_node::internals::settings::{self, SETTINGS, Sources};
 
 pub use crash::{CrashPoint, Stage, WriteKind};
 use crash::{crash_now, half};

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use quorate_node::caps;
+use quorate_node::internals::caps;
 use quorate_tests::faults::raw_h2::{self, dial};
 use quorate_tests::harness::Cluster;
 use quorate_tests::wait::until;

@@ -20,7 +20,7 @@ const CPU_LIMIT_SECONDS: i64 = 300;
 pub(crate) fn run_in_child(options: &Options) -> RunResult {
     let failed = |problem: String| RunResult::failed(options.seed, problem);
     // On Linux this is the running binary, even if a rebuild has replaced the file since.
-    let mut command = match quorate_node::platform::own_executable() {
+    let mut command = match quorate_node::internals::platform::own_executable() {
         Ok(program) => std::process::Command::new(program),
         Err(error) => return failed(format!("cannot find this program: {error}")),
     };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_node::node::Node;
+use quorate_node::internals::node::Node;
 use quorate_proto::v1::plans_server::Plans as _;
 use quorate_proto::{trailers, v1};
 use rand::rngs::SmallRng;

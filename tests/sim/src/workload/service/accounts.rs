@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::{Assignment, CreditChange, PlanChange};
-use quorate_node::node::Node;
+use quorate_node::internals::node::Node;
 use quorate_proto::convert::plan_change_to_wire;
 use quorate_proto::v1;
 use quorate_proto::v1::plans_server::Plans as _;

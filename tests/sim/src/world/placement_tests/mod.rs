@@ -48,7 +48,7 @@ struct Answer {
 
 /// Calls `test` with a healthy cluster that has these `policies`, and with the client that `builder` makes.
 fn with_cluster(nodes: usize, policies: &str, builder: ClientBuilder, test: impl FnOnce(&mut World, Service)) {
-    quorate_node::raft::runtime::seed_thread(Some(2));
+    quorate_node::internals::raft::runtime::seed_thread(Some(2));
     let mut world =
         World::new(&Options { seed: 2, theme: Some(Theme::Sick), nodes: Some(nodes), ..Options::default() });
     world.plan.tick = Duration::from_millis(1);
@@ -70,7 +70,7 @@ fn with_cluster(nodes: usize, policies: &str, builder: ClientBuilder, test: impl
     test(&mut world, service);
     assert_eq!(world.shared.trace.violations(), [""; 0]);
     std::mem::forget(world);
-    quorate_node::raft::runtime::seed_thread(None);
+    quorate_node::internals::raft::runtime::seed_thread(None);
 }
 
 impl World {

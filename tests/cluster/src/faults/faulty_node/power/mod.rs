@@ -5,7 +5,7 @@
 //!             └─ immediately, as the seed decides: nothing, all of it, a prefix, or torn sectors ─► real file
 //! ```
 //!
-//! At any moment, the real directory therefore holds a state that the contract of `quorate_node::disk` allows after a
+//! At any moment, the real directory therefore holds a state that the contract of `quorate_node::internals::disk` allows after a
 //! power loss. A new file lives in a staging directory until its directory entry is durable. The control database is
 //! not covered, because sled does its own I/O.
 
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_node::disk::{Device, Disk, File, Files, Job, Space, torn};
+use quorate_node::internals::disk::{Device, Disk, File, Files, Job, Space, torn};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

@@ -2,7 +2,7 @@
 //!
 use std::path::Path;
 
-use quorate_node::disk::{MemoryDisk, RealDisk};
+use quorate_node::internals::disk::{MemoryDisk, RealDisk};
 
 use super::*;
 use crate::faults::faulty_node::Fault;

@@ -1,9 +1,9 @@
 //! Ties the lifetime of a development node to the `quorated dev` process that started it.
 
-use quorate_node::platform;
+use crate::platform;
 use rustix::process::Pid;
 
-use crate::report::Failure;
+use crate::commands::report::Failure;
 
 /// Hidden flag that `quorated dev` uses to pass its process ID to each child.
 pub(crate) const PARENT: &str = "dev-parent";

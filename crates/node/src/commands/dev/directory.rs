@@ -8,9 +8,9 @@ use std::fs::{self, File, TryLockError};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 
-use quorate_node::disk::real::{acquire_lock, lock_holder};
+use crate::disk::real::{acquire_lock, lock_holder};
 
-use crate::dev::error::{DevError, DirectoryError};
+use crate::commands::dev::error::{DevError, DirectoryError};
 
 /// The number of nodes and their ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

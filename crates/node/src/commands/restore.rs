@@ -4,16 +4,16 @@ use std::convert::Infallible;
 use std::io::Write as _;
 use std::path::PathBuf;
 
+use crate::backup::{Contents, RestoreOptions, Restored, planned, restore};
+use crate::disk::RealDisk;
+use crate::identity::ClusterId;
 use clap::{ArgMatches, Args, FromArgMatches as _};
 use quorate_core::text::number::whole_in;
-use quorate_node::backup::{Contents, RestoreOptions, Restored, planned, restore};
-use quorate_node::disk::RealDisk;
-use quorate_node::identity::ClusterId;
 
-use crate::confirm::{ConfirmError, confirm};
-use crate::owner;
-use crate::probe::{ProbeArgs, Unidentified, running};
-use crate::report::{Failure, print_notice};
+use crate::commands::confirm::{ConfirmError, confirm};
+use crate::commands::owner;
+use crate::commands::probe::{ProbeArgs, Unidentified, running};
+use crate::commands::report::{Failure, print_notice};
 
 /// The arguments of `quorated restore`.
 #[derive(Debug, Args)]

@@ -4,12 +4,12 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 
+use crate::caps;
 use clap::{ArgMatches, Args, FromArgMatches as _};
 use quorate_core::text::escape;
-use quorate_node::caps;
 
-use crate::daemon::read_file;
-use crate::report::Failure;
+use crate::commands::daemon::read_file;
+use crate::commands::report::Failure;
 
 #[derive(Debug, Args)]
 pub(crate) struct HealthcheckArgs {

@@ -6,19 +6,19 @@
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use crate::backup::{Salvage, Salvaged};
+use crate::control::SledControlStore;
+use crate::control::parts::Parts;
+use crate::disk::RealDisk;
+use crate::node::CONTROL_DIR;
+use crate::tls::TlsError;
+use crate::transport::TlsJoinTransport;
 use clap::{ArgMatches, Args, FromArgMatches as _};
 use quorate_backup::AtomicFile;
-use quorate_node::backup::{Salvage, Salvaged};
-use quorate_node::control::SledControlStore;
-use quorate_node::control::parts::Parts;
-use quorate_node::disk::RealDisk;
-use quorate_node::node::CONTROL_DIR;
-use quorate_node::tls::TlsError;
-use quorate_node::transport::TlsJoinTransport;
 
-use crate::confirm::{ConfirmError, confirm};
-use crate::probe::{ProbeArgs, Unidentified, running};
-use crate::report::{Failure, print_notice};
+use crate::commands::confirm::{ConfirmError, confirm};
+use crate::commands::probe::{ProbeArgs, Unidentified, running};
+use crate::commands::report::{Failure, print_notice};
 
 /// The arguments of `quorated salvage`.
 #[derive(Debug, Args)]

@@ -1,12 +1,12 @@
 //! The command line of `quorated`. The node's flags are generated from the settings table, so every setting has one.
 
+use crate::control::COMMANDS_VERSION;
+use crate::settings::{Kind, SETTINGS, Setting};
 use clap::builder::PathBufValueParser;
 use clap::{Arg, ArgAction, ArgMatches, Args as _, Command};
-use quorate_node::control::COMMANDS_VERSION;
-use quorate_node::settings::{Kind, SETTINGS, Setting};
 
-use crate::parent::PARENT;
-use crate::{dev, dump, healthcheck, manuals, restore, salvage};
+use crate::commands::parent::PARENT;
+use crate::commands::{dev, dump, healthcheck, manuals, restore, salvage};
 
 /// The flag that validates the settings instead of running a node.
 pub(crate) const CHECK_CONFIG: &str = "check-config";

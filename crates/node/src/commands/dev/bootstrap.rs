@@ -14,8 +14,8 @@ use quorate_core::{PolicyDef, PolicyVersion};
 use quorate_tls::Tls;
 use tokio::time::Instant;
 
-use crate::dev::error::{AdminCallError, DevError};
-use crate::report::print_notice;
+use crate::commands::dev::error::{AdminCallError, DevError};
+use crate::commands::report::print_notice;
 
 /// The policies applied to a new cluster: a copy of `deploy/starter-policies.toml`, which is outside this package.
 const STARTER: &str = include_str!("starter-policies.toml");

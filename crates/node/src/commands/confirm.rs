@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead as _, IsTerminal as _};
 
-use crate::report::print_notice;
+use crate::commands::report::print_notice;
 
 /// The reason why the operator's confirmation was not obtained.
 #[derive(Debug, thiserror::Error)]

@@ -3,7 +3,7 @@
 
 use std::io::Write as _;
 
-use crate::dev::bootstrap::Started;
+use crate::commands::dev::bootstrap::Started;
 
 /// The details of a running development cluster.
 #[derive(Debug)]

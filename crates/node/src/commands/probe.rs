@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use crate::identity::ClusterId;
+use crate::settings::Auth;
+use crate::tls::{NodeTls, TlsError};
+use crate::transport::{Probe, TlsJoinTransport};
 use clap::Args;
 use futures::future::join_all;
-use quorate_node::identity::ClusterId;
-use quorate_node::settings::Auth;
-use quorate_node::tls::{NodeTls, TlsError};
-use quorate_node::transport::{Probe, TlsJoinTransport};
 use quorate_tls::Tls;
 
 /// The node's certificates, with which a command asks the other nodes who they are.

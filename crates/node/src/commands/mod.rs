@@ -1,4 +1,4 @@
-//! `quorated`: runs a node or a local development cluster, and provides offline tools for a stopped node's files.
+//! The command line of `quorated`: it runs a node or a local development cluster, and provides offline tools for a stopped node's files.
 //!
 //! This file selects the subcommand and maps its result to an exit code: 0 success, 1 failure, 2 invalid usage or
 //! settings, 3 removed from the cluster. Each error is one line on standard error; invalid settings give one line per
@@ -21,19 +21,15 @@ mod salvage;
 use std::io::Write as _;
 use std::process::ExitCode;
 
+use crate::control::SledControlStore;
+use crate::platform;
 use quorate_core::text::escape;
-use quorate_node::control::SledControlStore;
-use quorate_node::platform;
 use rustix::fs::Mode;
 
-use crate::report::{Failure, print_notice};
+use crate::commands::report::{Failure, print_notice};
 
-/// mimalloc returns memory to the system after a spike in keys, which glibc's allocator does not, and it uses less CPU
-/// time.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-fn main() -> ExitCode {
+/// Runs `quorated` with the arguments of this process.
+pub fn main() -> ExitCode {
     // mimalloc asks for huge pages, which would multiply the memory of an idle node. If its own setting is given, that
     // decides.
     if std::env::var_os("MIMALLOC_ALLOW_THP").is_none() {

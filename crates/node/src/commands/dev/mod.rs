@@ -6,7 +6,7 @@
 //! Invariants:
 //!
 //! - A child never outlives the supervisor, even after `kill -9`: each child sets a parent-death signal
-//!   ([`parent`](crate::parent)). The kernel ties that signal to the thread that spawned the child, so the supervisor
+//!   ([`parent`](crate::commands::parent)). The kernel ties that signal to the thread that spawned the child, so the supervisor
 //!   runs on the main thread only.
 //! - A child that exits is restarted: immediately if it had run for a while, otherwise with backoff. A child that was
 //!   removed from the cluster is not restarted.
@@ -36,12 +36,12 @@ use quorate_core::text::number::whole_in;
 use quorate_tls::Tls;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::dev::certificates::Certificates;
-use crate::dev::child::{Child, LoggingArgs};
-use crate::dev::directory::{Directory, Layout};
-use crate::dev::error::DevError;
-use crate::owner;
-use crate::report::{Failure, UNOPTIMIZED, print_notice};
+use crate::commands::dev::certificates::Certificates;
+use crate::commands::dev::child::{Child, LoggingArgs};
+use crate::commands::dev::directory::{Directory, Layout};
+use crate::commands::dev::error::DevError;
+use crate::commands::owner;
+use crate::commands::report::{Failure, UNOPTIMIZED, print_notice};
 
 /// Time that the children have to stop before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);

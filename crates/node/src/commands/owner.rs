@@ -9,9 +9,9 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_node::platform;
+use crate::platform;
 
-use crate::report::{Failure, print_notice};
+use crate::commands::report::{Failure, print_notice};
 
 /// If the process runs as root, switches to the non-root user who owns `directory`. Returns the path to use for the
 /// directory afterward.

@@ -8,8 +8,8 @@ use clap::{ArgMatches, Args, FromArgMatches as _};
 use clap_complete::Shell;
 use rustix::fs::Mode;
 
-use crate::args;
-use crate::report::Failure;
+use crate::commands::args;
+use crate::commands::report::Failure;
 
 #[derive(Debug, Args)]
 pub(crate) struct CompletionsArgs {

@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use crate::{memory, platform};
 use clap::Args;
-use quorate_node::{memory, platform};
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use crate::dev::certificates::Certificates;
-use crate::dev::directory::Directory;
-use crate::dev::restart::{Restarts, STABLE_UPTIME};
-use crate::parent::PARENT;
-use crate::report::REMOVED;
+use crate::commands::dev::certificates::Certificates;
+use crate::commands::dev::directory::Directory;
+use crate::commands::dev::restart::{Restarts, STABLE_UPTIME};
+use crate::commands::parent::PARENT;
+use crate::commands::report::REMOVED;
 
 /// A log file larger than this is rotated when the node restarts.
 const LOG_BYTES: u64 = 8 << 20;
@@ -327,7 +327,7 @@ fn exit_reason_in(tail: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dev::check_failures;
+    use crate::commands::dev::check_failures;
 
     /// Returns a node whose process runs the shell script.
     fn node(number: u8, script: &str) -> Child {

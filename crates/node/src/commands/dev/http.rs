@@ -9,10 +9,10 @@ use quorate_http::embedded::{Embedded, Listen};
 use quorate_http::server::connection_limit;
 use tokio::net::TcpListener;
 
-use crate::dev::certificates::Certificates;
-use crate::dev::directory::Layout;
-use crate::dev::error::DevError;
-use crate::report::print_notice;
+use crate::commands::dev::certificates::Certificates;
+use crate::commands::dev::directory::Layout;
+use crate::commands::dev::error::DevError;
+use crate::commands::report::print_notice;
 
 const DEFAULT_PORT: u16 = 8080;
 

@@ -4,17 +4,17 @@ use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use crate::node::{self, process};
+use crate::settings::{self, Config, Given, Settings, Sources};
+use crate::tls::NodeTls;
+use crate::{caps, memory};
 use clap::ArgMatches;
 use quorate_core::text::{diagnostics, escape};
-use quorate_node::node::{self, process};
-use quorate_node::settings::{self, Config, Given, Settings, Sources};
-use quorate_node::tls::NodeTls;
-use quorate_node::{caps, memory};
 
-use crate::args::{CHECK_CONFIG, setting_flags};
-use crate::owner;
-use crate::parent::{PARENT, die_with};
-use crate::report::{Failure, UNOPTIMIZED, print_notice};
+use crate::commands::args::{CHECK_CONFIG, setting_flags};
+use crate::commands::owner;
+use crate::commands::parent::{PARENT, die_with};
+use crate::commands::report::{Failure, UNOPTIMIZED, print_notice};
 
 /// Runs a node with the settings from the command line, the environment and the settings file.
 pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {

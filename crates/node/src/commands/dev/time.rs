@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_client::admin::Admin;
 
-use crate::report::print_notice;
+use crate::commands::report::print_notice;
 
 /// Interval at which the shards are asked for their lag.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::path::PathBuf;
 
+use crate::disk::RealDisk;
+use crate::log::dump::{LogDump, Payload, decode_payload};
+use crate::log::{Entry, EntryId, Marks};
 use clap::{ArgMatches, Args, FromArgMatches as _, ValueEnum};
 use quorate_core::text::number::whole_in;
 use quorate_core::{CheckKind, GroupId, ShardCommand, ShardEntry, ShardStep};
-use quorate_node::disk::RealDisk;
-use quorate_node::log::dump::{LogDump, Payload, decode_payload};
-use quorate_node::log::{Entry, EntryId, Marks};
 use serde_json::{Value, json};
 
-use crate::report::Failure;
+use crate::commands::report::Failure;
 
 /// Number of log entries read at a time.
 const READ_BATCH_ENTRIES: usize = 256;
@@ -278,11 +278,11 @@ fn hex(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use crate::log::EntryKind;
     use bytes::Bytes;
     use quorate_core::{
         Check, CommandList, Fingerprint, Index, PolicyChange, PolicyDefs, PolicyId, ShardVersion, Stamp, Term,
     };
-    use quorate_node::log::EntryKind;
 
     use super::*;
 
