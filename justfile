@@ -82,9 +82,9 @@ test-openapi *args: programs
 test-tutorial:
     QUORATE_IDLE=1 cargo test --workspace --test processes tutorial:: -- --test-threads 1
 
-# Runs the recipes and examples of the manuals of 0.5.0 and 0.6.0 against this tree, and expects their old results.
+# Runs the programs of 0.7.0's manual and examples against this tree, and expects their results.
 test-manuals:
-    .ci/run python_package node_package
+    .ci/run programs
     tests/manuals/run "${CARGO_TARGET_DIR:-target}/debug"
 
 # Tests the alerts, and the dashboard's queries. Needs Prometheus and jq.

@@ -42,7 +42,7 @@ jobs:
       - name: Install the tools
         run: |
           sudo apt-get update -qq
-          sudo apt-get install -qq --no-install-recommends iproute2 just nftables
+          sudo apt-get install -qq --no-install-recommends iproute2 just nftables rubocop ruby ruby-rack-attack ruby-minitest
           rustup toolchain install nightly --profile minimal --no-self-update
           cargo install cargo-fuzz --locked
       - name: Allow the network namespaces of the chaos scenarios

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use heck::{ToShoutySnakeCase as _, ToSnakeCase as _};
 use prost::Message as _;
-use prost_build::{Config, Service, ServiceGenerator};
+use prost_build::Config;
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::{Label, Type};
 
@@ -64,27 +64,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for name in HASHABLE {
         config.message_attribute(format!(".quorate.v1.{name}"), "#[derive(Eq, Hash)]");
     }
-    config.btree_map([".quorate.v1.Plan.limits"]).bytes(["."]).service_generator(Box::new(Services));
+    let services = tonic_prost_build::configure().codec_path("crate::codec::CountingCodec").service_generator();
+    config.btree_map([".quorate.v1.Plan.limits"]).bytes(["."]).service_generator(services);
     Ok(config.compile_fds(descriptors)?)
-}
-
-/// Generates tonic's clients and servers, so that programs written for earlier releases build without warnings.
-struct Services;
-
-impl ServiceGenerator for Services {
-    fn generate(&mut self, mut service: Service, code: &mut String) {
-        // `#[deprecated]` would fail a build that denies warnings. The comments and the descriptors keep the notice.
-        for method in &mut service.methods {
-            method.options.deprecated = None;
-        }
-        // These have gained methods. In a service with streams, defaults would remove the associated types.
-        let mut tonic = tonic_prost_build::configure()
-            .codec_path("crate::codec::CountingCodec")
-            .generate_default_stubs(matches!(&*service.name, "Requests" | "Keys" | "Plans"))
-            .service_generator();
-        tonic.generate(service, code);
-        tonic.finalize(code);
-    }
 }
 
 /// Generates the `Shaped` impl of every message. A shape lists the numbers of all fields, and the fields that the codec

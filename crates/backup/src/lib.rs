@@ -19,7 +19,7 @@
 //! use quorate_backup::{Group, Head, Item, Reader, Writer};
 //! use quorate_core::{GroupId, Index, Term};
 //!
-//! let head = Head { cluster_id: [7; 16], cluster_name: "quorate".into(), saved_at_us: 0, version: "0.1.0".into() };
+//! let head = Head { cluster_id: [7; 16], cluster_name: "quorate".into(), saved_at_us: 0, version: "0.7.0".into() };
 //! let group = Group { id: GroupId(1), term: Term(2), index: Index(300) };
 //! let mut writer = Writer::begin(vec![], &head)?;
 //! writer.group(&group)?;

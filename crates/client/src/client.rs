@@ -122,34 +122,31 @@ impl Client {
         CheckMany::new(&self.dispatcher, checks.into_iter().map(Into::into).collect())
     }
 
-    /// Returns what `read` finds in the policy `name`, or `None` if it is not in this client's policy set. Not part of the
-    /// stable API.
+    /// Returns what `read` finds in the policy `name`, or `None` if it is not in this client's policy set.
     #[doc(hidden)]
     pub fn with_policy<T>(&self, name: &str, read: impl FnOnce(&PolicyDef) -> T) -> Option<T> {
         self.dispatcher.with_policy(name, read)
     }
 
-    /// Returns the deadline of a check that sets none. Not part of the stable API.
+    /// Returns the deadline of a check that sets none.
     #[doc(hidden)]
     pub fn default_deadline(&self) -> Duration {
         self.dispatcher.deadline
     }
 
-    /// Charges `spec` to this client's local share if it fits. Sends nothing. Not part of the stable API.
+    /// Charges `spec` to this client's local share if it fits. Sends nothing.
     #[doc(hidden)]
     pub fn charge_local_share(&self, spec: CheckSpec<'_>) {
         drop(self.fall_back(spec, Error::new(ErrorKind::Unavailable, "the cluster gave no decision")));
     }
 
-    /// Forgets the cached denials and the lockout of a key that has got credits or been unblocked. Not part of the
-    /// stable API.
+    /// Forgets the cached denials and the lockout of a key that has got credits or been unblocked.
     #[doc(hidden)]
     pub fn forget_denials(&self, policy: &str, key: &str) {
         self.dispatcher.forget_denials(policy, key);
     }
 
-    /// Applies `on_unavailable` to a check that was sent another way and failed with `error`. Sends nothing. Not part of
-    /// the stable API.
+    /// Applies `on_unavailable` to a check that was sent another way and failed with `error`. Sends nothing.
     ///
     /// # Errors
     /// Returns `error` if it is no outage, if the check fails closed, or if the cluster refuses this client.
@@ -163,7 +160,7 @@ impl Client {
     }
 
     /// Makes one attempt to decide a check with a request ID in a frame, within the client's deadline and `timeout`.
-    /// After `None` or an error, only [`Limits`](crate::limits::Limits) can decide it. Not part of the stable API.
+    /// After `None` or an error, only [`Limits`](crate::limits::Limits) can decide it.
     #[doc(hidden)]
     pub async fn try_request(
         &self,
@@ -359,8 +356,7 @@ impl Client {
         Settle::by_handle(&self.dispatcher, handle, Some(actual))
     }
 
-    /// Returns the calls of the gRPC API, on this client's connections and with its topology. Not part of the stable
-    /// API.
+    /// Returns the calls of the gRPC API, on this client's connections and with its topology.
     #[doc(hidden)]
     pub fn limits(&self) -> Limits {
         let mut unary = self.dispatcher.unary(Some(crate::caps::LIMITS_TIMEOUT));

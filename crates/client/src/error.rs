@@ -214,7 +214,7 @@ impl Error {
     }
 
     /// Returns the error of a retry: unless it shows that no earlier attempt has been granted, the call may have been
-    /// charged. Not part of the stable API.
+    /// charged.
     #[doc(hidden)]
     #[must_use]
     pub fn after_earlier_attempt(mut self) -> Self {

@@ -1,5 +1,5 @@
 //! Spawns tasks of one type. tokio compiles its task harness for each type of future and each scheduler, which is slow
-//! to build. Not part of the stable API.
+//! to build.
 
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;

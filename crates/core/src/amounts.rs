@@ -1,8 +1,7 @@
 //! Matches the amounts of a settlement to the limits of its reservation. The client and the node share these rules.
 //!
 //! A decision leaves out the limits that do not apply to a key, and merges those that are named twice. A caller cannot
-//! know that in advance, so amounts follow its own list. Releases up to 0.4.0 matched them to the decision, and a list
-//! that fits only the decision still means that.
+//! know that in advance, so amounts follow its own list. A list that fits only the decision is matched to that.
 
 use crate::caps;
 use crate::units::Cost;

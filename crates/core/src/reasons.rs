@@ -145,7 +145,7 @@ pub fn is_routine(message: &str) -> bool {
 }
 
 /// A reason on which a node acts. [`Refusal`](crate::Refusal) cannot gain variants, so this is the one place that tells
-/// them apart by their constants. Not part of the stable API.
+/// them apart by their constants.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {

@@ -29,7 +29,7 @@ pub mod control {
 }
 
 pub mod disk {
-    pub use crate::disk::{Device, Disk, File, Files, Job, MemoryDisk, RealDisk, Space};
+    pub use crate::disk::{Device, Disk, File, Files, Job, MemoryDisk, RealDisk, Space, torn};
 
     pub mod memory {
         pub use crate::disk::memory::Faults;
@@ -84,7 +84,6 @@ pub mod raft {
     pub mod snapshots {
         pub use crate::raft::snapshots::SnapshotFiles;
     }
-
 }
 
 pub mod random {
@@ -105,7 +104,6 @@ pub mod services {
     pub mod fuzzing {
         pub use crate::services::fuzzing::forwarded_commands;
     }
-
 }
 
 pub mod settings {
@@ -122,5 +120,4 @@ pub mod transport {
     pub use crate::transport::{
         Call, CallError, Directory, Handler, JoinError, JoinTransport, SnapshotOut, TonicJoinTransport, Transport,
     };
-
 }

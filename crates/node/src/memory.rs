@@ -35,11 +35,6 @@ pub(crate) fn default_state_bytes(memory: u64) -> u64 {
     half / step * step
 }
 
-/// Returns whether a shard state of `state_bytes` would leave less than a quarter of `memory` for everything else.
-pub(crate) fn lacks_headroom(memory: u64, state_bytes: u64) -> bool {
-    state_bytes > memory / 4 * 3
-}
-
 /// The memory that a node's buffers may use under load, in bytes. The budget for calls from nodes and operators is left
 /// out: those callers are few, and use a small part of it.
 struct Buffers {
@@ -65,7 +60,7 @@ impl Buffers {
     }
 
     /// Returns the memory that these buffers and a shard state of `state_bytes` need. The state may take at most three
-    /// quarters; see [`lacks_headroom`].
+    /// quarters.
     fn needed_with(&self, state_bytes: u64) -> u64 {
         state_bytes.saturating_add(self.total().max(state_bytes.div_ceil(3)))
     }
@@ -183,14 +178,6 @@ mod tests {
             assert_eq!(default_state_bytes(mib * MIB), usual_mib * MIB, "{mib} MiB");
         }
         assert_eq!(default_state_bytes(0), 1);
-    }
-
-    #[test]
-    fn budget_meant_for_a_larger_machine_lacks_headroom() {
-        for (gib, short) in [(2, true), (4, true), (5, true), (6, false), (8, false), (16, false)] {
-            assert_eq!(lacks_headroom(gib * GIB, 4 * GIB), short, "{gib} GiB");
-        }
-        assert!(!lacks_headroom(GIB, default_state_bytes(GIB)));
     }
 
     fn settings(state_mib: Option<u64>) -> Settings {

@@ -40,7 +40,7 @@ pub(crate) fn serve(args: &Args) -> Result<(), String> {
         let delay =
             SyncDelay { sync: Duration::from_millis(args.sync_ms), bytes_per_second: (args.sync_kib << 10).max(1) };
         environment.disk = Disk::new(SlowDevice { disk: environment.disk, delay });
-        let node = Node::start_with_config(Config::from(settings), environment, NodeTls::default())
+        let node = Node::start(Config::from(settings), environment, NodeTls::default())
             .await
             .map_err(|error| error.to_string())?;
         server::serve(listener, connections, node.routes(), std::future::pending())

@@ -143,7 +143,7 @@ impl<'a> Refund<'a> {
         Refund { dispatcher, charge, deadline: None, is_rollback: false }
     }
 
-    /// Makes this the rollback of a request that was not admitted. Not part of the stable API.
+    /// Makes this the rollback of a request that was not admitted.
     #[doc(hidden)]
     pub fn rollback(mut self) -> Self {
         self.is_rollback = true;

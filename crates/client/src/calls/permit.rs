@@ -186,7 +186,7 @@ impl Permit {
         Release { held: self.held, deadline: None }
     }
 
-    /// Like [`release`](Self::release), but does not wait through a known outage. Not part of the stable API.
+    /// Like [`release`](Self::release), but does not wait through a known outage.
     ///
     /// # Errors
     /// Fails if the release has failed, or goes on in the background.

@@ -1,4 +1,4 @@
-//! The forms in which the gateway counts Envoy's long keys and secrets, which the CLI must know too. Not part of the stable API.
+//! The forms in which the gateway counts Envoy's long keys and secrets, which the CLI must know too.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! Calls for gateways and proxies, which act under the tokens of their own callers. Not part of the stable API.
+//! Calls for gateways and proxies, which act under the tokens of their own callers.
 //!
 //! [`Limits`] wraps the `quorate.v1.Limits` gRPC service, and says when to prefer it to a [`Client`].
 

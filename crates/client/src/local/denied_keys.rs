@@ -16,7 +16,7 @@ use crate::caps;
 /// The end of each denial, by the hash of its key.
 type Generation = HashMap<u64, Instant, FixedState>;
 
-/// Keys that are known to be denied. Not part of the stable API.
+/// Keys that are known to be denied.
 #[derive(Debug)]
 pub struct DeniedKeys {
     hash_state: FixedState,

@@ -109,7 +109,7 @@ impl Limit<'_> {
         self
     }
 
-    /// Replaces all optional members. Not part of the stable API.
+    /// Replaces all optional members.
     #[doc(hidden)]
     #[inline]
     pub fn with_options(self, options: LimitOptions) -> Self {

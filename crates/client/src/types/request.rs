@@ -80,7 +80,7 @@ impl Identity {
     }
 }
 
-/// The attempt of a gateway's caller, and the stored answers from which that moves on. Not part of the stable API.
+/// The attempt of a gateway's caller, and the stored answers from which that moves on.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
@@ -140,13 +140,13 @@ impl RequestId {
     }
 
     /// Returns the ID for middleware, whose check must also refund late grants. A refund of the decision then never takes
-    /// back what another request was served on. Not part of the stable API.
+    /// back what another request was served on.
     #[doc(hidden)]
     pub fn for_middleware(self) -> Self {
         self.charge_if_refunded().supplied_by(Identity::Middleware)
     }
 
-    /// Returns the ID for a gateway, which forwards its caller's `attempt`, if any. Not part of the stable API.
+    /// Returns the ID for a gateway, which forwards its caller's `attempt`, if any.
     #[doc(hidden)]
     pub fn on_behalf(self, attempt: Option<ForwardedAttempt>) -> Self {
         let attempt = attempt.map(|ForwardedAttempt { number, after_refund, after_denial, after_lapsed_denial }| {

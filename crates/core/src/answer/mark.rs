@@ -4,8 +4,7 @@
 //! complement of a negative mark = 0:4 bits  balance:56  has balance:1  reason:3  used:64
 //! ```
 //!
-//! Callers up to release 0.4.0 read `used` only if the other bits are 0, so the wire protocol sends a reason separately. Under
-//! a policy with credits, every answer has a mark, and only those that may have taken credits have a balance.
+//! The wire protocol sends a reason separately. Under a policy with credits, every answer has a mark, and only those that may have taken credits have a balance.
 
 use super::{Decision, LimitAnswer};
 use crate::units::Micros;
@@ -139,7 +138,7 @@ impl LimitAnswer {
     }
 }
 
-/// The meaning of a [`LimitAnswer::mark`]. Not part of the stable API.
+/// The meaning of a [`LimitAnswer::mark`].
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {

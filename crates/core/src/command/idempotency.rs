@@ -69,7 +69,7 @@ impl Retention {
     }
 }
 
-/// The quota that a record counts against, within its owner's share. Not part of the stable API.
+/// The quota that a record counts against, within its owner's share.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RecordClass {
@@ -87,7 +87,7 @@ impl RecordClass {
 }
 
 /// The effect of a command on the attempts of its request ID, each of which has a random number. Needs
-/// version 7. Not part of the stable API.
+/// version 7.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]

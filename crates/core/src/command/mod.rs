@@ -111,7 +111,7 @@ impl Default for Bounds {
     }
 }
 
-/// New bounds for a shard's memory budgets. Not part of the stable API.
+/// New bounds for a shard's memory budgets.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resize {

@@ -6,7 +6,7 @@ use super::{Charge, ShardCommand};
 use crate::ids::{Position, Term};
 use crate::units::Stamp;
 
-/// The body of [`ShardCommand::Rollback`]. Not part of the stable API.
+/// The body of [`ShardCommand::Rollback`].
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollback {

@@ -36,7 +36,7 @@ impl Resized {
     }
 }
 
-/// The use of one budget by all owners, in keys or bytes. Not part of the stable API.
+/// The use of one budget by all owners, in keys or bytes.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct BudgetStatus {

@@ -23,7 +23,7 @@ use crate::units::Stamp;
 /// The number of policies from which installing a set is long, whatever it changes.
 const MANY_POLICIES: usize = 512;
 
-/// The application of one long entry to a copy of a shard. Not part of the stable API.
+/// The application of one long entry to a copy of a shard.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct LongStep {

@@ -23,7 +23,7 @@ use crate::entry::{ShardEntry, ShardStep};
 use crate::ids::Term;
 use crate::units::{Micros, Stamp};
 
-/// The recent charges of one shard. One value serves one term. Not part of the stable API.
+/// The recent charges of one shard. One value serves one term.
 #[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct RecentCharges {

@@ -108,8 +108,12 @@ impl Shard {
         if crate::planted!(ChildLacksLag) {
             upper.lag = Default::default();
         }
-        upper.narrow(HashRange { start: at, ..self.arc });
-        self.narrow(HashRange { end_inclusive: at - 1, ..self.arc });
+        let whole = self.arc;
+        upper.narrow(HashRange { start: at, ..whole });
+        self.narrow(HashRange { end_inclusive: at - 1, ..whole });
+        // Both halves must name the same owner for a receipt from before the split, and each hash has one owner after it.
+        assert!([&*self, &upper].iter().all(|half| half.lineage.ancestors.last().is_some_and(|it| it.range == whole)));
+        assert!(self.arc.contains(whole.start) && !self.arc.contains(at) && upper.arc.contains(whole.end_inclusive));
         Some(upper)
     }
 
@@ -119,6 +123,7 @@ impl Shard {
 
     /// Applies a split entry. A repeated one finds the hashes gone, and does nothing.
     pub(super) fn split(&mut self, child: ShardId, at: u64, index: Index) -> Answer {
+        debug_assert!(!self.escrow.is_open(), "an early grant could reach a key that has moved");
         self.child = self.split_off(child, at, index).map(Box::new);
         Answer::Done
     }

@@ -17,5 +17,5 @@ mod salvage;
 pub use contents::Contents;
 pub use restore::{RestoreOptions, restore};
 pub(crate) use restore::{Restored, planned};
-pub use salvage::{Salvage};
-pub(crate) use salvage::{Salvaged};
+pub use salvage::Salvage;
+pub(crate) use salvage::Salvaged;

@@ -7,12 +7,8 @@ use quorate_proto::convert::limits;
 
 /// Maximum size of a request, in bytes.
 pub(crate) const LIMITS_MESSAGE_BYTES: usize = 64 << 10;
-/// Default time to live of a reservation.
-pub(crate) const RESERVATION_TTL: Micros = limits::RESERVATION_TTL;
 /// Lifetime of a check's handle. It is short, because a shard remembers a spent handle until it expires.
 pub(crate) const REFUND_HANDLE_TTL: Micros = limits::REFUND_HANDLE_TTL;
-/// The time by which a handle outlives its permits' `ttl`.
-pub(crate) const PERMIT_HANDLE_GRACE: Micros = limits::PERMIT_HANDLE_GRACE;
 /// The time that a shard remembers the answer to a release.
 pub(crate) const RELEASE_RECORD_TTL: Micros = Micros(600_000_000);
 /// The time by which the records of a call's steps outlive its idempotency key, so that a call in progress can finish.

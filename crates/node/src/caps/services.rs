@@ -21,8 +21,6 @@ pub(crate) const MISSED_DEADLINES_PERCENT: u64 = 10;
 pub(crate) const MISSED_DEADLINES_SECONDS: usize = 5;
 /// A commit waits for about this many turns of the nodes' schedulers.
 pub(crate) const SCHEDULER_TURNS_PER_COMMIT: u32 = 4;
-/// Default and maximum timeout of a unary `Check` call.
-pub(crate) const UNARY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Topology changes within this time are sent to subscribers as one update.
 pub(crate) const TOPOLOGY_DEBOUNCE: Duration = Duration::from_millis(10);
 /// The work of sending one topology update, besides its policies. The unit is the work of sending one policy.

@@ -102,11 +102,6 @@ impl ClusterClock {
 
     /// Returns a warning for the operator if `last`, the latest stamp of a shard that this node leads, is far ahead of
     /// the cluster clock.
-    pub(crate) fn advice(&self, last: Stamp) -> Option<String> {
-        self.time_ahead_problem(last).map(|problem| problem.to_string())
-    }
-
-    /// Like [`advice`](Self::advice), in structured form.
     pub(crate) fn time_ahead_problem(&self, last: Stamp) -> Option<NodeProblem> {
         const MINUTE: i64 = 60_000_000;
         const DAY: i64 = 24 * 60 * MINUTE;
@@ -331,7 +326,7 @@ mod tests {
     fn advice_reports_shard_time_far_ahead_of_the_cluster_clock() {
         const HOUR: i64 = 3_600_000_000;
         let clock = ClusterClock::new(NODES[0], Arc::new(ManualClock::at(Wall(5_000))));
-        let advice = |ahead: i64| clock.advice(Stamp(5_000 + ahead));
+        let advice = |ahead: i64| clock.time_ahead_problem(Stamp(5_000 + ahead)).map(|problem| problem.to_string());
         assert_eq!(advice(HOUR), None, "no advice while the estimate is untrusted");
         clock.set_voters(vec![NODES[0]]);
         assert_eq!([advice(-HOUR), advice(0), advice(caps::TIME_AHEAD_THRESHOLD.0)], [None, None, None]);

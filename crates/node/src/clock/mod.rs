@@ -11,6 +11,7 @@
 mod cluster;
 mod estimate;
 pub(crate) mod lag;
+#[cfg(test)]
 mod manual;
 mod pauses;
 mod stamper;
@@ -21,11 +22,12 @@ use std::fmt::Debug;
 use quorate_core::Micros;
 
 pub(crate) use cluster::{BOTH_CLOCKS_REQUEST, both_clocks_to_wire};
-pub(crate) use cluster::{ClockQuery, ClockStatus, ClusterClock, clock_from_wire, clock_to_wire, run_sampler};
+pub(crate) use cluster::{ClockQuery, ClusterClock, clock_to_wire, run_sampler};
 pub(crate) use estimate::{Estimate, Estimator, Sample};
-pub(crate) use manual::ManualClock;
 pub(crate) use stamper::Stamper;
 pub use system::SystemClock;
+#[cfg(test)]
+pub(crate) use {cluster::clock_from_wire, manual::ManualClock};
 
 /// A reading of a node's monotonic clock, in microseconds since an arbitrary origin. Includes time spent suspended, and
 /// never goes back.

@@ -31,12 +31,12 @@ mod version;
 mod voters;
 
 pub use command::{COMMANDS_VERSION, ControlCommand, Genesis, PutPolicies};
-pub(crate) use policies::{Change, ChangeKind, PolicyRecord};
+pub(crate) use policies::{Change, ChangeKind};
 pub(crate) use splits::Split;
+pub(crate) use state::ControlRefusal;
 pub use state::{ControlAnswer, ControlState, MembershipState, NodeInfo, ShardInfo};
-pub(crate) use state::{ControlRefusal};
-pub use store::{ControlStore, MemoryControlStore};
 pub(crate) use store::{CONTROL_DIR, SledControlStore, StoreError};
+pub use store::{ControlStore, MemoryControlStore};
 pub(crate) use tokens::Token;
+pub(crate) use version::Feature;
 pub use version::SERVING_VERSION;
-pub(crate) use version::{Feature, FeatureDisabled};

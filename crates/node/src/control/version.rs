@@ -63,7 +63,8 @@ impl Feature {
     /// Erasing a key.
     pub(crate) const ERASURE: Feature = Feature { version: 6, name: "erasing a key" };
     /// The authors, messages and earlier definitions in the history of policy changes.
-    pub(crate) const REVISIONS: Feature = Feature { version: 3, name: "keeping messages and earlier versions of policies" };
+    pub(crate) const REVISIONS: Feature =
+        Feature { version: 3, name: "keeping messages and earlier versions of policies" };
 
     /// Returns the lowest cluster version that allows the feature.
     pub(crate) const fn version(self) -> u32 {

@@ -33,7 +33,7 @@ pub(crate) use error::remedy;
 pub(crate) use error::{ignore_not_found, is_data_loss, is_out_of_space};
 pub use memory::MemoryDisk;
 pub use real::RealDisk;
-pub(crate) use torn::torn;
+pub use torn::torn;
 
 /// Fails with `StorageFull` unless `bytes` bytes are free. Call this before a large write: a write that cannot fit
 /// would take the remaining space from other writers until it failed.

@@ -8,7 +8,7 @@ const SECTOR_BYTES: usize = 512;
 
 /// Returns the parts of an unsynced write that are on disk after a power failure, as (offset, bytes) pairs. Each sector
 /// is randomly kept, filled with garbage, or omitted.
-pub(crate) fn torn(at: usize, bytes: &[u8], random: &mut SmallRng) -> Vec<(usize, Vec<u8>)> {
+pub fn torn(at: usize, bytes: &[u8], random: &mut SmallRng) -> Vec<(usize, Vec<u8>)> {
     let (mut from, mut survivors) = (0, Vec::new());
     while from < bytes.len() {
         let sector_end = ((at + from) / SECTOR_BYTES + 1) * SECTOR_BYTES - at;

@@ -79,6 +79,7 @@ impl Group {
         let slots: VecDeque<Slot> = slots.collect();
         let bytes = slots.iter().map(|slot| u64::from(slot.len)).sum();
         let state = GroupState { marks: replayed.marks, slots, bytes, ..GroupState::default() };
+        state.assert_consistent();
         Group { id, state: Mutex::new(state) }
     }
 
@@ -103,6 +104,12 @@ impl Runs {
 }
 
 impl GroupState {
+    /// Asserts that each live entry has one slot. It holds both for what is written and for what a restart reads back.
+    fn assert_consistent(&self) {
+        assert_eq!(self.slots.len() as u64, self.marks.len(), "the slots must match {:?}", self.marks);
+        assert!(self.tail.len() <= self.slots.len(), "only live entries are cached");
+    }
+
     /// Returns the total size of the live entries' records, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
@@ -156,6 +163,7 @@ impl GroupState {
             self.tail_bytes += entry.payload.len();
             self.tail.push_back(entry.clone());
         }
+        self.assert_consistent();
     }
 
     /// Removes all entries after `after`, and returns the segment bytes that they occupied.
@@ -168,6 +176,7 @@ impl GroupState {
             slot.location().into_iter().for_each(|location| freed.add(location));
             self.drop_tail(VecDeque::pop_back);
         }
+        self.assert_consistent();
         freed
     }
 
@@ -183,6 +192,7 @@ impl GroupState {
                 self.drop_tail(VecDeque::pop_front);
             }
         }
+        self.assert_consistent();
         freed
     }
 

@@ -36,6 +36,5 @@ pub(crate) use longest_step::measure_steps;
 pub(crate) use process::ProcessReading;
 pub(crate) use render::page;
 pub use render::{MemberReading, Reading, text};
-pub(crate) use render::{text_with};
 pub(crate) use security::{AccessCounts, SecurityReading};
 pub(crate) use unserved::{reason_of_error, reason_of_status};

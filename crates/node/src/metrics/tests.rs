@@ -172,7 +172,7 @@ fn only_a_node_with_certificates_exports_security_metrics() {
         "quorate_insecure_calls_total{reason=\"anonymous\"} 2",
         "quorate_refused_calls_total{reason=\"forbidden\"} 3",
     ];
-    assert_has_lines(&text_with(Wall(0), None, &security), &expected);
+    assert_has_lines(&render::text_with(Wall(0), None, &security), &expected);
     assert!(!text(Wall(0), None).contains("tls"));
 }
 

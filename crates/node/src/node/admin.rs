@@ -172,10 +172,6 @@ impl Cluster for Node {
         member.transfer_leadership_to(group, heir).await.map_err(|error| error.to_string())
     }
 
-    fn hear_of_clients(&self, all: u64) {
-        self.record_clients(all, Vec::new());
-    }
-
     fn record_clients(&self, all: u64, groups: Vec<v1::ClientGroup>) {
         if let Some(member) = self.member() {
             member.set_clients(all, groups);

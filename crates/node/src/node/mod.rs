@@ -85,9 +85,7 @@ use crate::settings::Settings;
 use crate::tls::NodeTls;
 use crate::transport::Handler;
 
-pub(crate) use self::assignment::AssignError;
-pub use self::environment::{Environment};
-pub(crate) use self::environment::{MakeTransport, OpenStore};
+pub use self::environment::Environment;
 pub(crate) use self::failure::Failure;
 pub use self::member_file::MemberFile;
 pub(crate) use crate::control::CONTROL_DIR;

@@ -19,36 +19,18 @@ use crate::raft::dispatch::NodeCalls;
 use crate::raft::snapshots;
 use crate::services::ingress::Ingress;
 use crate::services::{Health, Subscribers, peer_calls};
-use crate::settings::{Config, Settings};
+use crate::settings::Config;
 use crate::tls::NodeTls;
 
 impl Node {
-    /// Starts a node from the contents of its data directory.
+    /// Starts a node from the contents of its data directory. It serves with `tls`, and dials other nodes with it if `env` is
+    /// from [`Environment::with_tls`].
     ///
     /// # Errors
     ///
     /// Fails if the disk or its contents are unusable, or the node was removed from its cluster. The message includes a
     /// remedy.
-    pub async fn start(settings: Settings, env: Environment) -> Result<Arc<Node>, Failure> {
-        Node::start_with_tls(settings, env, NodeTls::default()).await
-    }
-
-    /// Like [`start`](Self::start), for a node that [serves](Self::serve) with `tls`. To dial other nodes with it too,
-    /// pass an environment from [`Environment::with_tls`].
-    ///
-    /// # Errors
-    ///
-    /// Fails in the same cases as [`start`](Self::start).
-    pub async fn start_with_tls(settings: Settings, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
-        Node::start_with_config(settings.into(), env, tls).await
-    }
-
-    /// Like [`start_with_tls`](Self::start_with_tls), and also follows the settings for forming a cluster.
-    ///
-    /// # Errors
-    ///
-    /// Fails in the same cases as [`start`](Self::start).
-    pub async fn start_with_config(config: Config, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
+    pub async fn start(config: Config, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
         Node::start_boxed(config, env, tls).await
     }
 

@@ -135,7 +135,7 @@ impl Net {
         };
         let config =
             Config { forming: machine.forming.clone(), auto_split: false, spread_leaders: true, ..settings.into() };
-        let node = Node::start_with_config(config, env, NodeTls::default()).await;
+        let node = Node::start(config, env, NodeTls::default()).await;
         self.route(&machine.address, node.map_err(|failure| failure.to_string())?);
         Ok(())
     }
@@ -204,7 +204,6 @@ impl JoinTransport for Net {
 
     async fn join(&self, address: &str, request: v1::JoinRequest) -> Result<v1::JoinResponse, JoinError> {
         let node = self.find(address).map_err(JoinError::NotNow)?;
-        // Release 0.1.0 does not know this field.
         node.admit(request).await.map_err(|status| JoinError::from_status(address, &status))
     }
 }

@@ -16,11 +16,11 @@ use self::linux as native;
 #[cfg(not(target_os = "linux"))]
 use self::portable as native;
 
+pub use self::native::own_executable;
 pub(crate) use self::native::{
     BOOT_CLOCK, cpu_quota, drop_cached_pages, lower_thread_priority, memory_bytes, raise_open_file_limit,
     resident_bytes,
 };
-pub use self::native::{own_executable};
 pub(crate) use self::native::{disable_huge_pages, exit_with_parent, set_process_name, switch_user};
 
 #[cfg(test)]

@@ -29,11 +29,6 @@ impl<'a> Reader<'a> {
         self.take().map(|[byte]| byte)
     }
 
-    /// Reads a 32-bit integer.
-    pub(crate) fn u32(&mut self) -> Option<u32> {
-        self.take().map(u32::from_le_bytes)
-    }
-
     /// Reads a 64-bit integer.
     pub(crate) fn u64(&mut self) -> Option<u64> {
         self.take().map(u64::from_le_bytes)

@@ -277,11 +277,6 @@ impl AppendEntriesResponse {
     pub fn is_success(&self) -> bool {
         *self == Self::Success
     }
-
-    /// Returns true if the follower lacks the entry that precedes the append.
-    pub fn is_conflict(&self) -> bool {
-        *self == Self::Conflict
-    }
 }
 
 impl Message for AppendEntriesResponse {

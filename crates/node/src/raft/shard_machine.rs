@@ -105,22 +105,12 @@ pub(crate) struct ShardMachine {
 
 impl ShardMachine {
     /// Loads the shard from its newest readable snapshot, or creates an empty shard if there is none. The machine
-    /// records its metrics in `metrics`.
+    /// records its metrics in `metrics`, and applies shard versions up to `supported`.
     ///
     /// # Errors
     ///
     /// Fails if the disk fails, or if the snapshot belongs to another shard.
     pub(crate) async fn open(
-        id: ShardId,
-        arc: quorate_core::HashRange,
-        files: SnapshotFiles,
-        metrics: Arc<ShardMetrics>,
-    ) -> io::Result<Self> {
-        Self::open_supporting(ShardVersion::NEWEST, id, arc, files, metrics).await
-    }
-
-    /// Like [`open`](Self::open), for a node that supports shard versions only up to `supported`.
-    pub(crate) async fn open_supporting(
         supported: ShardVersion,
         id: ShardId,
         arc: quorate_core::HashRange,
@@ -180,8 +170,11 @@ impl ShardMachine {
     }
 
     fn capture(&self) -> ShardSnapshot {
+        let state = self.shard.lock();
+        let covered = self.covered.last_log_id.map_or(0, |id| id.index());
+        assert_eq!(state.applied.0, covered, "a snapshot must hold exactly the entries that it is labeled with");
         ShardSnapshot {
-            image: Some(self.shard.lock().capture()),
+            image: Some(state.capture()),
             meta: self.covered.clone(),
             files: self.files.clone(),
             metrics: Arc::clone(&self.metrics),
@@ -297,6 +290,8 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
         let mut run_start = Instant::now();
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
+            let is_next = self.covered.last_log_id.is_none_or(|last| entry.log_id.index() == last.index() + 1);
+            assert!(is_next, "entry {} does not follow {:?}", entry.log_id, self.covered.last_log_id);
             let answer = match entry.payload {
                 EntryPayload::Blank => self.skip_entry(entry.log_id),
                 EntryPayload::Normal(proposal) => {
@@ -398,7 +393,7 @@ mod tests {
     }
 
     async fn open(supported: ShardVersion, files: SnapshotFiles) -> io::Result<ShardMachine> {
-        ShardMachine::open_supporting(supported, ShardId(1), HashRange::WHOLE, files, Arc::default()).await
+        ShardMachine::open(supported, ShardId(1), HashRange::WHOLE, files, Arc::default()).await
     }
 
     #[tokio::test(start_paused = true)]

@@ -25,6 +25,5 @@ pub(crate) mod timeout;
 pub use file_limit::connection_limit;
 pub use grpc::serve;
 pub(crate) use grpc::serve_with;
-pub(crate) use metrics_http::serve_metrics;
 pub(crate) use metrics_http::{Readiness, serve_metrics_and_probes};
 pub(crate) use quorate_http::per_address;

@@ -15,7 +15,8 @@ pub(crate) const UPGRADING: &str = "the cluster is being upgraded from an older 
     then; retry shortly, or see `quorate cluster health`";
 
 /// The error message of a member that has not received the cluster's control state yet.
-pub(crate) const JOINING: &str = "this node has not received the cluster's state yet; retry shortly, or ask another node";
+pub(crate) const JOINING: &str =
+    "this node has not received the cluster's state yet; retry shortly, or ask another node";
 
 /// Rejects a request whose metadata names a cluster other than `cluster`. That happens if the caller's endpoints belong
 /// to several clusters, or if this cluster has replaced the one that the caller knew.

@@ -34,16 +34,16 @@ mod wire_tests;
 
 pub use admin::{Admin, Cluster};
 pub(crate) use checks::Checks;
+pub(crate) use errors::JOINING;
+pub use errors::NO_CLUSTER;
 pub(crate) use errors::UPGRADING;
-pub use errors::{NO_CLUSTER};
-pub(crate) use errors::{JOINING};
 pub use frames::Frames;
 pub(crate) use health::Health;
-pub(crate) use ingress::{ClusterView, Ingress, ShardHandle};
 pub(crate) use keys::Keys;
 pub(crate) use limits::Limits;
 pub(crate) use limits::correction_id;
-pub(crate) use registry::ShardRegistry;
 pub(crate) use reports::Reports;
 pub(crate) use routes::routes;
 pub(crate) use topology::{Subscribers, Topology};
+#[cfg(test)]
+use {ingress::ClusterView, ingress::Ingress, ingress::ShardHandle, registry::ShardRegistry};

@@ -111,12 +111,7 @@ impl ShardRegistry {
         self.client_count.remove(shard);
     }
 
-    /// Records the number of clients in the whole cluster.
-    pub(crate) fn set_total_clients(&self, total: u64) {
-        self.set_clients(total, Vec::new());
-    }
-
-    /// Like [`set_total_clients`](Self::set_total_clients), with the `groups` of them that have policy patterns.
+    /// Records the number of clients in the whole cluster, and the `groups` of them that have policy patterns.
     pub(crate) fn set_clients(&self, total: u64, groups: Vec<v1::ClientGroup>) {
         self.client_count.set_total(total, groups);
     }

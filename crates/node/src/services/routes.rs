@@ -15,7 +15,13 @@ use crate::caps;
 ///
 /// # Panics
 /// Never, because the descriptors are the ones that the code was generated from.
-pub(crate) fn routes(checks: Checks, topology: Topology, admin: impl Admin, peer: impl Peer, health: &Health) -> Routes {
+pub(crate) fn routes(
+    checks: Checks,
+    topology: Topology,
+    admin: impl Admin,
+    peer: impl Peer,
+    health: &Health,
+) -> Routes {
     let health = tonic_health::server::HealthService::from_health_reporter(health.0.clone());
     let reflection = || {
         tonic_reflection::server::Builder::configure()

@@ -22,13 +22,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use forming::FormingSettings;
-pub use layers::{Sources, load};
 pub(crate) use layers::{Given, load_with_given};
-pub(crate) use problem::{Problem, Problems, Source};
-pub(crate) use security::{Auth, SecuritySettings, TlsFiles};
+pub use layers::{Sources, load};
+pub(crate) use security::{Auth, SecuritySettings};
 pub(crate) use table::is_zone;
-pub use table::{SETTINGS, Setting};
 pub(crate) use table::{Kind, is_advertisable};
+pub use table::{SETTINGS, Setting};
 
 /// All settings of a node. New settings go here, because programs construct [`Settings`] by naming its fields.
 #[derive(Clone, Debug, PartialEq, Eq)]

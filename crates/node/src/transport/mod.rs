@@ -25,7 +25,7 @@ use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-pub use self::tonic::{TonicJoinTransport};
+pub use self::tonic::TonicJoinTransport;
 pub(crate) use self::tonic::{Probe, TlsJoinTransport, TonicPeers};
 pub use directory::Directory;
 

@@ -1,4 +1,4 @@
-//! Tests of announced capabilities and placeholder policies, and of the parts of the protocol that release 0.1.0 relies on.
+//! Tests of announced capabilities and placeholder policies.
 
 use prost::Message as _;
 use quorate_core::{

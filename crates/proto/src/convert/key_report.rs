@@ -1,4 +1,4 @@
-//! Describes the state of a key, for nodes and for the fake cluster. Not part of the stable API.
+//! Describes the state of a key, for nodes and for the fake cluster.
 
 use quorate_core::{Answer, Check, Cost, DenialReason, Fingerprint, KeyStatus, Limit, Micros, Mode, Shard, Stamp};
 

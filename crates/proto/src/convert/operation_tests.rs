@@ -97,7 +97,7 @@ fn descriptions_name_each_kind_and_the_policies_in_the_order_of_hashing() {
     assert_eq!(frame_commands(&frame).flat_map(|command| command.policies).collect::<Vec<_>>(), hashed);
 }
 
-/// Release 0.1.0 ignores unknown fields, but rejects flags above 1 and unknown kinds of operations.
+/// An older node ignores unknown fields, but rejects flags above 1 and unknown kinds of operations.
 #[test]
 fn callers_limit_travels_only_where_a_released_node_rejects_it() {
     let valid = frame(|packer| packer.check_with_limits(0, &limits(&[1]), &[Some(5)], false, None));

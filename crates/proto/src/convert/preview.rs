@@ -1,4 +1,4 @@
-//! Describes what a change of a plan does, for nodes and for the fake cluster. Not part of the stable API.
+//! Describes what a change of a plan does, for nodes and for the fake cluster.
 
 use quorate_core::reasons::Reason;
 use quorate_core::{

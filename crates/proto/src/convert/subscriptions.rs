@@ -1,4 +1,4 @@
-//! Conversions for the changes of plans. Not part of the stable API.
+//! Conversions for the changes of plans.
 
 use quorate_core::{Assignment, ChangeTime, PlanChange, ScheduledChange, Subscription};
 

@@ -1,4 +1,4 @@
-//! Selects the windows of a listing of usage, for nodes and for the fake cluster. Not part of the stable API.
+//! Selects the windows of a listing of usage, for nodes and for the fake cluster.
 
 use quorate_core::{Fingerprint, PolicyDef, Shard, Stamp, WindowUsage};
 

@@ -8827,28 +8827,19 @@ pub mod keys_server {
         async fn reset(
             &self,
             request: tonic::Request<super::ResetRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResetResponse>, tonic::Status> {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::ResetResponse>, tonic::Status>;
         /// Lifts a key's block, and changes nothing else. Needs the right to reset.
         async fn unblock(
             &self,
             request: tonic::Request<super::NamedKey>,
-        ) -> std::result::Result<
-            tonic::Response<super::UnblockResponse>,
-            tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::UnblockResponse>, tonic::Status>;
         /// Removes all that the cluster holds under a key's text, within the caller's policy patterns. Without `force`, a key
         /// with recorded totals or a balance is refused with `ABORTED` and the `quorate-reason` `needs_force`. After any other
         /// error, repeat the call.
         async fn erase(
             &self,
             request: tonic::Request<super::EraseRequest>,
-        ) -> std::result::Result<tonic::Response<super::EraseResponse>, tonic::Status> {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::EraseResponse>, tonic::Status>;
         /// Sets or replaces overrides. If one is invalid, none is set. After any other error some may be set, and the call is
         /// safe to retry.
         async fn override_set(
@@ -8857,9 +8848,7 @@ pub mod keys_server {
         ) -> std::result::Result<
             tonic::Response<super::OverrideSetResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Removes overrides, with the same rules for errors as `OverrideSet`.
         async fn override_remove(
             &self,
@@ -8867,9 +8856,7 @@ pub mod keys_server {
         ) -> std::result::Result<
             tonic::Response<super::OverrideRemoveResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Returns one page of the overrides in force.
         async fn override_list(
             &self,
@@ -8877,26 +8864,17 @@ pub mod keys_server {
         ) -> std::result::Result<
             tonic::Response<super::OverrideListResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Returns the keys with the most checks or denials in the whole cluster.
         async fn top(
             &self,
             request: tonic::Request<super::TopRequest>,
-        ) -> std::result::Result<tonic::Response<super::TopResponse>, tonic::Status> {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::TopResponse>, tonic::Status>;
         /// Returns a key's numbers, usage and recent denials under each policy. Changes nothing.
         async fn explain(
             &self,
             request: tonic::Request<super::ExplainRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ExplainResponse>,
-            tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::ExplainResponse>, tonic::Status>;
         /// Makes the time of every shard that is catching up with a stepped clock jump to that clock. Whatever would expire
         /// in between, such as request IDs and reservations, does so at once. Safe to retry.
         async fn advance_time(
@@ -8905,9 +8883,7 @@ pub mod keys_server {
         ) -> std::result::Result<
             tonic::Response<super::AdvanceTimeResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
     }
     /// Changes and inspects single keys. Any node accepts these calls, and forwards them to the nodes that have the keys.
     #[derive(Debug)]
@@ -11002,34 +10978,23 @@ pub mod requests_server {
         ) -> std::result::Result<
             tonic::Response<super::LimitsCheckResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         async fn reserve(
             &self,
             request: tonic::Request<super::ReserveWithId>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReserveResponse>,
-            tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::ReserveResponse>, tonic::Status>;
         async fn adjust(
             &self,
             request: tonic::Request<super::AdjustWithId>,
         ) -> std::result::Result<
             tonic::Response<super::LimitsAdjustResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Denies every cost above 0 for a key, from now on for a duration. It never shortens a block, so it is safe to repeat.
         async fn block(
             &self,
             request: tonic::Request<super::BlockRequest>,
-        ) -> std::result::Result<tonic::Response<super::BlockResponse>, tonic::Status> {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::BlockResponse>, tonic::Status>;
         /// Refunds a check by its request ID, once. Send the message of the check again. If no answer is stored under the ID,
         /// the call fails with `handle_expired`, and an attempt that arrives later is not charged.
         async fn refund_check(
@@ -11038,9 +11003,7 @@ pub mod requests_server {
         ) -> std::result::Result<
             tonic::Response<super::CorrectionResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Ends an attempt's hold on the grant of its request ID, and refunds the grant if that was the last holder. The
         /// attempt is not charged if it arrives later. It is safe to repeat.
         async fn give_up(
@@ -11049,9 +11012,7 @@ pub mod requests_server {
         ) -> std::result::Result<
             tonic::Response<super::CorrectionResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// These four equal `Refund`, `Settle`, `Renew` and `Release` of `Limits`.
         async fn refund_handle(
             &self,
@@ -11059,33 +11020,22 @@ pub mod requests_server {
         ) -> std::result::Result<
             tonic::Response<super::CorrectionResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         async fn settle_handle(
             &self,
             request: tonic::Request<super::SettleRequest>,
         ) -> std::result::Result<
             tonic::Response<super::CorrectionResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         async fn renew_handle(
             &self,
             request: tonic::Request<super::HandleRequest>,
-        ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status> {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
         async fn release_handle(
             &self,
             request: tonic::Request<super::HandleRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ReleaseResponse>,
-            tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::ReleaseResponse>, tonic::Status>;
     }
     /// All operations on limits, with the handles and errors of `Limits`. A check or reservation without `request`
     /// may have an idempotency key instead.
@@ -12895,9 +12845,7 @@ pub mod plans_server {
         ) -> std::result::Result<
             tonic::Response<super::PlanAssignResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Ends assignments, with the same rules for errors as `Assign`.
         async fn unassign(
             &self,
@@ -12905,9 +12853,7 @@ pub mod plans_server {
         ) -> std::result::Result<
             tonic::Response<super::PlanAssignResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Like `Assign` and `Unassign`, with options and dry runs.
         async fn change(
             &self,
@@ -12915,9 +12861,7 @@ pub mod plans_server {
         ) -> std::result::Result<
             tonic::Response<super::PlanChangeResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Returns a key's revision. Get it before reading the subscription from the billing system. Needs the right to `Sync`.
         async fn revision(
             &self,
@@ -12925,9 +12869,7 @@ pub mod plans_server {
         ) -> std::result::Result<
             tonic::Response<super::PlanRevisionResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Replaces a key's assignment and its scheduled change together. If the revision is out of date, it fails with
         /// `ABORTED` and the `quorate-reason` `stale_revision`: start again with `Revision`.
         async fn sync(
@@ -12936,9 +12878,7 @@ pub mod plans_server {
         ) -> std::result::Result<
             tonic::Response<super::PlanChangeResult>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Returns the plans.
         async fn list(
             &self,
@@ -12946,9 +12886,7 @@ pub mod plans_server {
         ) -> std::result::Result<
             tonic::Response<super::PlanListResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Returns one page of assignments.
         async fn members(
             &self,
@@ -12956,24 +12894,18 @@ pub mod plans_server {
         ) -> std::result::Result<
             tonic::Response<super::PlanMembersResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Returns one page of the usage under a policy with `record_usage`. It includes every charge that was answered before
         /// the listing started, and the total of an ended window is final.
         async fn usage_list(
             &self,
             request: tonic::Request<super::UsageListRequest>,
-        ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status> {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status>;
         /// Returns one key's ended and closing windows, oldest first, and then its running one.
         async fn usage_get(
             &self,
             request: tonic::Request<super::NamedKey>,
-        ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status> {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status>;
         /// Adds or voids a lot of credits. It is safe to repeat.
         async fn credits_change(
             &self,
@@ -12981,16 +12913,12 @@ pub mod plans_server {
         ) -> std::result::Result<
             tonic::Response<super::CreditsChangeResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Returns one key's balance and lots.
         async fn credits_get(
             &self,
             request: tonic::Request<super::NamedKey>,
-        ) -> std::result::Result<tonic::Response<super::KeyCredits>, tonic::Status> {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        ) -> std::result::Result<tonic::Response<super::KeyCredits>, tonic::Status>;
         /// Returns one page of the balances of the keys that have a debt, or a lot whose ID is still kept.
         async fn credits_list(
             &self,
@@ -12998,9 +12926,7 @@ pub mod plans_server {
         ) -> std::result::Result<
             tonic::Response<super::CreditsListResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Returns one page of the books of all recorded keys.
         async fn credits_export(
             &self,
@@ -13008,9 +12934,7 @@ pub mod plans_server {
         ) -> std::result::Result<
             tonic::Response<super::CreditsExportResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
         /// Returns what a recovery of credits must know: the cluster's restores, its time, and whether a key was erased.
         async fn credits_recovery(
             &self,
@@ -13018,9 +12942,7 @@ pub mod plans_server {
         ) -> std::result::Result<
             tonic::Response<super::CreditsRecoveryResponse>,
             tonic::Status,
-        > {
-            Err(tonic::Status::unimplemented("Not yet implemented"))
-        }
+        >;
     }
     /// Any node accepts these calls, and forwards them to the shards. A caller with policy patterns can use a
     /// plan only if they cover all of its policies.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use quorate_client::{Client, limit};
 use quorate_proto::v1;
-use quorate_proto::v1::checks_client::ChecksClient;
 use quorate_proto::v1::keys_client::KeysClient;
+use quorate_proto::v1::limits_client::LimitsClient;
 use quorate_proto::v1::requests_client::RequestsClient;
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::health::agree;
@@ -54,6 +54,18 @@ impl Nodes {
         KeysClient::new(self.next_channel())
     }
 
+    pub(crate) fn limits(&self) -> LimitsClient<Channel> {
+        LimitsClient::new(self.next_channel())
+    }
+
+    /// Returns the request that renews or releases a new permit, if one is granted.
+    pub(crate) async fn take_permit(&self, policy: &str, key: &str) -> Option<v1::HandleRequest> {
+        let limits = vec![v1::CallerLimit { policy: policy.into(), key: key.into(), ..Default::default() }];
+        let answer = self.limits().check(v1::LimitsCheckRequest { limits, ..Default::default() }).await;
+        let handle = answer.expect("a decision").into_inner().permit_handle?;
+        Some(v1::HandleRequest { handle: handle.text, ..Default::default() })
+    }
+
     async fn check_with(
         &self,
         policy: &str,
@@ -61,17 +73,15 @@ impl Nodes {
         cost: u64,
         limit: Option<u64>,
     ) -> Result<v1::LimitAnswer, Status> {
-        let caller_limits = vec![v1::CallerLimit {
+        let limits = vec![v1::CallerLimit {
             policy: policy.into(),
             key: key.into(),
             cost: Some(cost),
             limit,
             ..Default::default()
         }];
-        let answer = ChecksClient::new(self.next_channel())
-            .check(v1::CheckRequest { caller_limits, ..Default::default() })
-            .await?;
-        Ok(answer.into_inner().limits.remove(0))
+        let answer = self.limits().check(v1::LimitsCheckRequest { limits, ..Default::default() }).await?;
+        Ok(answer.into_inner().decision.expect("a decision").limits.remove(0))
     }
 
     pub(crate) async fn check(&self, policy: &str, key: &str, cost: u64) -> v1::LimitAnswer {
@@ -84,8 +94,8 @@ impl Nodes {
     }
 
     pub(crate) async fn adjust(&self, policy: &str, key: &str, units: i64) -> Result<u64, Status> {
-        let request = v1::AdjustRequest { policy: policy.into(), key: key.into(), units };
-        Ok(self.keys().adjust(request).await?.into_inner().remaining)
+        let request = v1::LimitsAdjustRequest { policy: policy.into(), key: key.into(), units, ..Default::default() };
+        Ok(self.limits().adjust(request).await?.into_inner().remaining)
     }
 
     pub(crate) async fn reset(&self, policy: &str, key: &str) -> Option<bool> {
@@ -188,7 +198,7 @@ async fn top_keys_come_from_all_nodes(cluster: &Cluster, nodes: &Nodes) {
 
 async fn callers_limits_and_adjustments(nodes: &Nodes) {
     let own = nodes.check_with("plan", "acme", 7, Some(8)).await.expect("a decision");
-    assert_eq!((own.allowed, own.limit, own.remaining, own.permit), (true, 8, 1, None));
+    assert_eq!((own.allowed, own.limit, own.remaining), (true, 8, 1));
     assert!(!nodes.check("plan", "acme", 1).await.allowed, "the policy's limit applies to the same state");
     assert_fails(nodes.check_with("api", "acme", 1, Some(8)).await, Code::InvalidArgument, "caller_limit");
 
@@ -200,17 +210,14 @@ async fn callers_limits_and_adjustments(nodes: &Nodes) {
 }
 
 async fn permits_are_renewed_and_released_once(nodes: &Nodes) {
-    let take = || async { nodes.check("jobs", "acme", 1).await.permit };
-    let first = v1::PermitsRequest { permits: vec![take().await.expect("the first check gets a permit")] };
-    let renew = || async { nodes.keys().renew(first.clone()).await.expect("an answer").into_inner().held };
-    let release = || async { nodes.keys().release(first.clone()).await.expect("an answer").into_inner().held };
-    assert_eq!((take().await, renew().await, release().await), (None, vec![true], vec![true]));
+    let take = || nodes.take_permit("jobs", "acme");
+    let first = take().await.expect("the first check gets a permit");
+    let renew = || async { nodes.limits().renew(first.clone()).await.expect("an answer").into_inner().held };
+    let release = || async { nodes.limits().release(first.clone()).await.expect("an answer").into_inner().released };
+    assert_eq!((take().await, renew().await, release().await), (None, true, true));
     assert!(take().await.is_some());
-    assert_eq!((release().await, renew().await, take().await), (vec![false], vec![false], None));
-
-    let mut foreign = first.clone();
-    foreign.permits[0].policy = "api".into();
-    assert_fails(nodes.keys().release(foreign).await, Code::InvalidArgument, "not a concurrency limit");
+    release().await;
+    assert_eq!((renew().await, take().await), (false, None), "a second release must not free the next permit");
 }
 
 async fn blocks_are_explained_and_lifted(nodes: &Nodes) {

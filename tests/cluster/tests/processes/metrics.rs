@@ -4,7 +4,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use quorate_client::{Client, limit};
-use quorate_proto::v1::{self, topology_client::TopologyClient};
 use quorate_tests::faults::faulty_node::Fault;
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::{apply, init_cluster, yearly};
@@ -70,17 +69,12 @@ async fn node_reports_decisions_per_policy() {
         "quorate_decisions_total{policy=\"yearly\",outcome=\"denied\"} 2",
         "quorate_decisions_total{policy=\"short-lived\",outcome=\"allowed\"} 1",
         "quorate_cluster_version 8",
-        "quorate_old_clients 0",
         "quorate_control_is_leader 1",
         "quorate_shard_is_leader{shard=\"1\"} 1",
         "quorate_shard_is_leader{shard=\"2\"} 1",
     ] {
         wait_for_metric(address, line).await;
     }
-    // The generated client announces no capabilities.
-    let mut old = TopologyClient::connect(format!("http://{}", cluster.endpoints()[0])).await.expect("the node is up");
-    let _watch = old.watch(v1::WatchTopologyRequest::default()).await.expect("the stream opens");
-    wait_for_metric(address, "quorate_old_clients 1").await;
 
     admin.policies().remove(["short-lived"]).await.expect("the policy is removed");
     let gone = || async { (!scrape(address).await?.contains("short-lived")).then_some(()) };

@@ -69,8 +69,9 @@ async fn with_canary_and_many_policies() -> (Cluster, CanaryClient) {
 
 /// Encodes a request for the plain `Check` call, which clients in other languages use.
 fn plain_check() -> Bytes {
-    let limits = vec![v1::NamedLimit { policy: canary::POLICY.to_owned(), key: "else".to_owned(), cost: None }];
-    message(false, &v1::CheckRequest { limits, ..v1::CheckRequest::default() }.encode_to_vec())
+    let limits =
+        vec![v1::CallerLimit { policy: canary::POLICY.to_owned(), key: "else".to_owned(), ..Default::default() }];
+    message(false, &v1::LimitsCheckRequest { limits, ..v1::LimitsCheckRequest::default() }.encode_to_vec())
 }
 
 /// Connects a raw client to `node`.
@@ -155,7 +156,7 @@ async fn one_message_uses_bounded_memory() {
     let zeros = vec![0; 16 << 20];
     Compress::new(Compression::best(), false).compress_vec(&zeros, &mut block, FlushCompress::Full).expect("zeros");
     (0..128).for_each(|_| deflated.extend(&block));
-    for method in ["Checks/Check", "Checks/Frames", "Admin/PolicyApply", "Peer/Identify"] {
+    for method in ["Limits/Check", "Checks/Frames", "Admin/PolicyApply", "Peer/Identify"] {
         let gzip = [("grpc-encoding", "gzip")];
         let refused = raw.ask(method, &gzip, message(true, &deflated)).await.expect("the call ends with a status");
         assert_eq!(refused.0, UNIMPLEMENTED, "{method}: {refused:?}");
@@ -164,7 +165,7 @@ async fn one_message_uses_bounded_memory() {
     }
 
     // Messages one byte over each method's size limit.
-    for (method, mib) in [("Checks/Frames", 4), ("Checks/Check", 4), ("Admin/PolicyApply", 8), ("Peer/Assign", 32)] {
+    for (method, mib) in [("Checks/Frames", 4), ("Limits/Check", 4), ("Admin/PolicyApply", 8), ("Peer/Assign", 32)] {
         let refused = raw.ask(method, &[], message(false, &vec![0; (mib << 20) + 1])).await;
         let (status, text) = refused.expect("the call ends with a status");
         assert!(status == OUT_OF_RANGE && text.contains("the limit is"), "{method}: {status} {text}");
@@ -173,7 +174,7 @@ async fn one_message_uses_bounded_memory() {
     // Messages of the maximum size that consist only of empty repeated fields.
     let crowds = [
         ("Checks/Frames", 17, 4),
-        ("Checks/Check", 1, 4),
+        ("Limits/Check", 1, 4),
         ("Checks/ReportFalsePositive", 1, 4),
         ("Admin/PolicyApply", 1, 8),
         ("Admin/ClusterInit", 1, 8),
@@ -191,7 +192,7 @@ async fn one_message_uses_bounded_memory() {
         assert!(status == OUT_OF_RANGE && text.contains("too many parts"), "{method}: {status} {text}");
     }
     // Other calls on the same connection still work.
-    let answered = raw.ask("Checks/Check", &[], plain_check()).await;
+    let answered = raw.ask("Limits/Check", &[], plain_check()).await;
     assert_eq!(answered.expect("the call ends with a status").0, OK);
     assert_grown_less(&cluster, before, 192);
     canary.end().await;
@@ -234,7 +235,7 @@ async fn incomplete_messages_use_bounded_memory() {
     // A message of the maximum size, minus its last byte.
     let mut partial = message(false, &vec![0; 4 << 20]);
     partial.truncate(partial.len() - 1);
-    assert_open_calls_are_bounded(&["Checks/Frames", "Checks/Check"], partial).await;
+    assert_open_calls_are_bounded(&["Checks/Frames", "Limits/Check"], partial).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -391,7 +392,7 @@ async fn clients_cannot_take_the_slots_of_nodes_and_operators() {
     // would.
     fill_slots(&endpoints[2], &mut clients).await;
     let caller = clients.last_mut().expect("some clients are connected");
-    let (status, text) = caller.ask("Checks/Check", &[], plain_check()).await.expect("the call ends with a status");
+    let (status, text) = caller.ask("Limits/Check", &[], plain_check()).await.expect("the call ends with a status");
     assert_eq!(status, OK, "{text}");
 }
 

@@ -225,7 +225,7 @@ async fn backup_and_salvage_keep_overrides_blocks_permits_tokens_and_the_audit_l
             [(50, 45), (100, 96), (5, 3), (1, 0), (1, 0)]
         );
         assert!(found[3].reset_after.0 > 23 * 3_600_000_000, "the block outlasts the window: {:?}", found[3]);
-        assert_eq!(shards.iter().map(Shard::override_count).sum::<u64>(), 2);
+        assert_eq!(shards.iter().map(|shard| shard.inspect().override_count()).sum::<u64>(), 2);
         let zones = control.policy_defs().iter().filter_map(|policy| Some(policy.algorithm.calendar()?.timezone()));
         assert_eq!(zones.collect::<Vec<_>>(), ["Europe/Paris"]);
         let stored = String::from_utf8_lossy(&control.encode()).into_owned();

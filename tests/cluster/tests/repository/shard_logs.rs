@@ -104,7 +104,7 @@ fn snapshot_in_the_idempotency_fixture_answers_repeats_as_its_log_did() {
     let index = log.len() as u64;
     let first = replayed(before).apply_log_entry(Term(1), Index(index), last, true);
     assert_eq!(restored.apply_log_entry(Term(2), Index(index + 1), last, true), first);
-    assert_eq!((restored.idempotency_usage().keys, restored.idempotency_usage().handles), (5, 2));
+    assert_eq!((restored.inspect().idempotency_usage().keys, restored.inspect().idempotency_usage().handles), (5, 2));
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn snapshot_in_the_shares_fixture_has_its_owners_forfeits_and_reserved_records()
     let (_, mut restored) = verified(SHARES_FIXTURE);
     let held = |share: MemoryShare| (share.budget, share.owner, share.held);
     let (policy, principal) = (Owner::Policy(PolicyId(1)), Owner::Principal("token:shop".into()));
-    let shares: Vec<_> = restored.memory_shares().into_iter().map(held).collect();
+    let shares: Vec<_> = restored.inspect().memory_shares().into_iter().map(held).collect();
     let expected = [
         (Budget::Keys, policy.clone(), 8),
         (Budget::LogBytes, policy, 483),
@@ -160,7 +160,11 @@ fn snapshot_in_the_shares_fixture_has_its_owners_forfeits_and_reserved_records()
     restored.apply_log_entry(Term(2), Index(99), &ShardEntry::Forfeit { stamp }, false).expect("the entry is valid");
     let remaining = |(policy, key)| {
         let policy = PolicyId(policy);
-        restored.key_status(stamp, policy, fingerprint(policy, key)).expect("the policy is installed").remaining
+        restored
+            .inspect()
+            .key_status(stamp, policy, fingerprint(policy, key))
+            .expect("the policy is installed")
+            .remaining
     };
     // An override, a refunded charge, and unused keys under the policy that has forfeited and the one that just has.
     assert_eq!([(1, 0), (1, 1), (1, 99), (2, 99)].map(remaining), [900, 89, 90, 90]);
@@ -226,10 +230,12 @@ fn snapshot_in_the_splits_fixture_has_its_range_its_history_and_its_layout() {
     let (log, restored) = verified(SPLITS_FIXTURE);
     assert_eq!((restored.arc().end_inclusive, restored.range_at(Index(4))), (SPLIT_AT - 1, HashRange::WHOLE));
     let claim = Receipt { shard: ShardId(1), term: Term(1), index: Index(3), place: 0, stamp: restored.stamp() };
-    assert_eq!(restored.record_layout([7; 16], &claim), Some(5));
+    assert_eq!(restored.stored_answers().record_layout([7; 16], &claim), Some(5));
     let child = replayed(&log).take_child().expect("the log ends with a split");
     let remaining = |shard: &Shard| {
-        [0, 1].map(|key| shard.key_status(shard.stamp(), PolicyId(1), key_beside_split(key)).map(|it| it.remaining))
+        [0, 1].map(|key| {
+            shard.inspect().key_status(shard.stamp(), PolicyId(1), key_beside_split(key)).map(|it| it.remaining)
+        })
     };
     assert_eq!([&restored, &child].map(remaining), [[Some(99), None], [None, Some(99)]]);
 }
@@ -258,8 +264,8 @@ fn write_splits_fixture() {
 #[test]
 fn snapshot_in_the_plans_fixture_has_assignments_and_totals() {
     let (_, restored) = verified(PLANS_FIXTURE);
-    assert_eq!(Vec::from_iter(restored.plan_sizes()), [("max", 1), ("pro", 1)]);
-    let mut rows = restored.recorded_usage(restored.stamp(), PolicyId(1), Cursor::default(), 10).items;
+    assert_eq!(Vec::from_iter(restored.billing().plan_sizes()), [("max", 1), ("pro", 1)]);
+    let mut rows = restored.billing().recorded_usage(restored.stamp(), PolicyId(1), Cursor::default(), 10).items;
     rows.sort_by_key(|row| (row.key.clone(), row.end));
     let rows = Vec::from_iter(rows.iter().map(|row| (row.end.0 / DAY_US, row.used, row.limit)));
     assert_eq!(rows, [(45, 70, Some(100)), (134, 30, Some(100)), (90, 100, None), (94, 8, Some(10))]);
@@ -313,7 +319,8 @@ fn write_plans_fixture() {
 fn stored_first_use_windows_and_forfeited_fractions_are_reproduced() {
     let (_, restored) = verified(SUPPLIED_FIXTURE);
     let status = |policy: usize, key| {
-        let status = restored.key_status(Stamp(5), PolicyId(policy as u32 + 1), subject::fingerprint(policy, key));
+        let status =
+            restored.inspect().key_status(Stamp(5), PolicyId(policy as u32 + 1), subject::fingerprint(policy, key));
         status.map(|status| (status.remaining, status.reset_after.0))
     };
     let rest_of_day = DAY_US - 5;
@@ -352,7 +359,9 @@ fn write_supplied_fixture() {
 #[test]
 fn fractions_in_the_key_forfeits_fixture_outlast_the_policys_window() {
     let (_, restored) = verified(KEY_FORFEITS_FIXTURE);
-    let status = |key| restored.key_status(Stamp(DAY_US), PolicyId(1), subject::fingerprint(0, key)).expect("a status");
+    let status = |key| {
+        restored.inspect().key_status(Stamp(DAY_US), PolicyId(1), subject::fingerprint(0, key)).expect("a status")
+    };
     assert_eq!([0, 1, 2].map(|key| status(key).remaining), [90, 90, 100]);
 }
 
@@ -389,8 +398,8 @@ fn write_key_forfeits_fixture() {
 #[test]
 fn snapshot_in_the_requests_fixture_has_its_bounds_and_records_of_both_forms() {
     let (_, restored) = verified(REQUESTS_FIXTURE);
-    assert_eq!(Budget::ALL.map(|budget| restored.budget(budget).bound), [10, 20_000, 30_000, 40_000]);
-    let usage = restored.idempotency_usage();
+    assert_eq!(Budget::ALL.map(|budget| restored.inspect().budget(budget).bound), [10, 20_000, 30_000, 40_000]);
+    let usage = restored.inspect().idempotency_usage();
     assert_eq!((usage.keys, usage.handle_bytes), (4, 192 + 2 * 72));
 }
 
@@ -437,15 +446,16 @@ fn write_requests_fixture() {
 fn snapshot_in_the_subscriptions_fixture_has_its_totals_and_scheduled_changes() {
     const HOUR_US: i64 = DAY_US / 24;
     let (_, restored) = verified(SUBSCRIPTIONS_FIXTURE);
-    let mut rows = restored.recorded_usage(Stamp(3 * HOUR_US), PolicyId(1), Cursor::default(), 10).items;
+    let mut rows = restored.billing().recorded_usage(Stamp(3 * HOUR_US), PolicyId(1), Cursor::default(), 10).items;
     rows.sort_by_key(|row| (row.key.clone(), row.end));
     let rows = Vec::from_iter(rows.iter().map(|row| (row.end.0 / HOUR_US, row.used, row.is_closing)));
     assert_eq!(rows, [(2, 7, true), (26, 7, false), (24, 14, false)]);
     let old_event = |key| subject::plan_command(PlanChange::unassign(subject::key_text(key)).with_as_of(Stamp(1)));
-    let due = |key| restored.subscription(Stamp(0), &old_event(key)).scheduled.map(|next| next.at.0 / HOUR_US);
+    let due =
+        |key| restored.billing().subscription(Stamp(0), &old_event(key)).scheduled.map(|next| next.at.0 / HOUR_US);
     assert_eq!([0, 3, 4].map(due), [Some(26), None, Some(30)]);
     assert_eq!(
-        restored.preview(Stamp(0), &old_event(3)).expect_err("it is stale").reason(),
+        restored.billing().preview(Stamp(0), &old_event(3)).expect_err("it is stale").reason(),
         Some(reasons::Reason::StaleChange)
     );
 }
@@ -461,7 +471,7 @@ fn snapshot_in_the_floors_fixture_has_its_fixed_part_its_block_and_its_logs_wind
     let (_, restored) = verified(FLOORS_FIXTURE);
     let remaining = |seconds: i64, policy: usize, key| {
         let (stamp, id) = (Stamp(seconds * 1_000_000), PolicyId(policy as u32 + 1));
-        restored.key_status(stamp, id, subject::fingerprint(policy, key)).expect("a status").remaining
+        restored.inspect().key_status(stamp, id, subject::fingerprint(policy, key)).expect("a status").remaining
     };
     // The held part does not refill, the fixed part does, and the log forgets its entry after its own window.
     assert_eq!([remaining(9, 0, 0), remaining(9, 0, 1), remaining(9, 1, 0), remaining(10, 1, 0)], [60, 69, 60, 100]);
@@ -505,7 +515,8 @@ fn sign_up(key: usize) -> Assign {
 #[test]
 fn removals_in_their_fixture_keep_their_patterns() {
     let (_, restored) = verified(REMOVALS_FIXTURE);
-    let is_canceled = |key| restored.preview(Stamp(9), &sign_up(key)).ok().map(|it| it.after.scheduled.is_some());
+    let is_canceled =
+        |key| restored.billing().preview(Stamp(9), &sign_up(key)).ok().map(|it| it.after.scheduled.is_some());
     assert_eq!([0, 1, 2, 3].map(is_canceled), [None, Some(false), Some(true), Some(true)]);
 }
 
@@ -558,7 +569,11 @@ const RESERVED: Receipt = Receipt { shard: ShardId(1), term: Term(1), index: Ind
 
 #[test]
 fn settlement_in_its_fixture_keeps_its_amount_as_long_as_the_request() {
-    let follow_up = verified(ENDED_FIXTURE).1.follow_up(&RESERVED, [3; 16]).expect("the reservation has a follow-up");
+    let follow_up = verified(ENDED_FIXTURE)
+        .1
+        .stored_answers()
+        .follow_up(&RESERVED, [3; 16])
+        .expect("the reservation has a follow-up");
     assert_eq!((follow_up.until, follow_up.has_digest, follow_up.charged), (Stamp(DAY_US), Some(true), Some(vec![1])));
 }
 
@@ -596,23 +611,28 @@ fn write_ended_fixture() {
 fn snapshot_in_the_credits_fixture_has_its_lots_its_debt_and_its_kept_totals() {
     let (_, restored) = verified(CREDITS_FIXTURE);
     let (stamp, policy) = (restored.stamp(), PolicyId(1));
-    let credits = |key| restored.key_credits(stamp, policy, subject::fingerprint(0, key), "").expect("a balance");
+    let credits =
+        |key| restored.billing().key_credits(stamp, policy, subject::fingerprint(0, key), "").expect("a balance");
     assert_eq!([0, 1].map(|key| credits(key).balance), [75, -7]);
     let lots = credits(0).lots;
     let lots = Vec::from_iter(lots.iter().map(|lot| (lot.id.as_str(), lot.left, lot.lost)));
     assert_eq!(lots, [("gift", 0, 3), ("order", 75, 0), ("disputed", 0, 50)]);
-    let totals = restored.key_usage(stamp, policy, subject::fingerprint(0, 0), b"").expect("the policy records usage");
+    let totals =
+        restored.billing().key_usage(stamp, policy, subject::fingerprint(0, 0), b"").expect("the policy records usage");
     assert_eq!(Vec::from_iter(totals.iter().map(|total| (total.used, total.from_credits))), [(15, 5); 6]);
-    assert_eq!(restored.key_status(stamp, policy, subject::fingerprint(0, 1)).expect("a status").blocked_until, None);
+    assert_eq!(
+        restored.inspect().key_status(stamp, policy, subject::fingerprint(0, 1)).expect("a status").blocked_until,
+        None
+    );
 }
 
 #[test]
 fn snapshot_in_the_credits_fixture_has_a_synced_change_a_revision_and_tombstones() {
     let (log, mut restored) = verified(CREDITS_FIXTURE);
     let (stamp, policy) = (restored.stamp(), PolicyId(1));
-    let next = restored.subscription(stamp, &subject::revision_command(2)).scheduled.expect("a next change");
+    let next = restored.billing().subscription(stamp, &subject::revision_command(2)).scheduled.expect("a next change");
     assert_eq!((next.at, next.assignment), (Stamp(9 * DAY_US), None));
-    assert_eq!(restored.erasure(stamp, &subject::erase_command(4)), Ok(Erased::default()));
+    assert_eq!(restored.billing().erasure(stamp, &subject::erase_command(4)), Ok(Erased::default()));
 
     let (read, before) = log.split_last().expect("the log has entries");
     let index = log.len() as u64;
@@ -638,7 +658,8 @@ fn write_credits_fixture() {
 #[test]
 fn snapshot_in_the_lots_fixture_has_partial_voids_beside_a_wallet_of_version_6() {
     let (_, restored) = verified(LOTS_FIXTURE);
-    let credits = |key| restored.key_credits(restored.stamp(), PolicyId(1), subject::fingerprint(0, key), "").unwrap();
+    let credits =
+        |key| restored.billing().key_credits(restored.stamp(), PolicyId(1), subject::fingerprint(0, key), "").unwrap();
     assert_eq!([0, 1].map(|key| credits(key).balance), [36, -7]);
     let lots = credits(0).lots;
     let lots =
@@ -662,7 +683,7 @@ fn write_lots_fixture() {
 #[test]
 fn rollbacks_in_their_fixture_return_the_refill() {
     let (_, restored) = verified(ROLLBACKS_FIXTURE);
-    let status = restored.key_status(restored.stamp(), PolicyId(1), subject::fingerprint(0, 0));
+    let status = restored.inspect().key_status(restored.stamp(), PolicyId(1), subject::fingerprint(0, 0));
     assert_eq!(status.expect("the policy exists").remaining, 100 - 50 + 20 - 5);
 }
 
@@ -722,7 +743,7 @@ fn snapshot_in_the_holders_fixture_has_its_holders_give_ups_and_superseded_id() 
     for (index, (id, step, answer, is_abandoned)) in (log.len() as u64 + 1..).zip(steps) {
         let applied = restored.apply_log_entry(Term(1), Index(index), &attempt_entry(id, step), true);
         assert_eq!(applied.expect("the entry is valid").groups[0][0].answer, answer);
-        assert_eq!(restored.is_abandoned([id; 16]), is_abandoned, "{step:?}");
+        assert_eq!(restored.stored_answers().is_abandoned([id; 16]), is_abandoned, "{step:?}");
     }
 }
 
@@ -762,7 +783,7 @@ fn snapshot_in_the_lowered_fixture_keeps_a_forgotten_charge_void_after_an_overri
         let answer = restored.apply_command(Term(1), index, Stamp(day * DAY_US), &command).answer;
         assert!(!matches!(answer, Answer::Refused(_)), "{answer:?}");
     }
-    assert_eq!(restored.key_status(restored.stamp(), policy, key).expect("the policy exists").remaining, 0);
+    assert_eq!(restored.inspect().key_status(restored.stamp(), policy, key).expect("the policy exists").remaining, 0);
 }
 
 #[test]

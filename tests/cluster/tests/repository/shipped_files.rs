@@ -101,7 +101,7 @@ fn assert_generated(path: &str, page: &str) {
 fn metrics_page_lists_every_metric() {
     let member = MemberReading {
         status: Default::default(),
-        policies: Arc::default(),
+        policies: Default::default(),
         space: Some(Space { free: 1, total: 1 }),
         tally: Arc::default(),
         log_syncs: Default::default(),

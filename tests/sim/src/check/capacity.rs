@@ -347,7 +347,8 @@ mod tests {
     }
 
     fn entry(commands: &[ShardCommand]) -> Entry {
-        let proposal = Some(ShardEntry::batch(ShardVersion::FIRST, Stamp(1), [CommandList::of(commands.to_vec())]));
+        let proposal =
+            Some(ShardEntry::batch(quorate_core::ShardVersion::FIRST, Stamp(1), [CommandList::of(commands.to_vec())]));
         Entry { term: 1, proposal, observed_at: 0 }
     }
 

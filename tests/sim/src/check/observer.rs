@@ -17,8 +17,8 @@ use quorate_node::internals::control::ControlState;
 use quorate_node::internals::log::dump::{Payload, decode_payload};
 use quorate_node::internals::log::{Entry, EntryKind};
 use quorate_node::internals::node::Node;
-use quorate_node::internals::raft::messages::{Appended, Message as _};
 use quorate_node::internals::raft::Vote;
+use quorate_node::internals::raft::messages::{Appended, Message as _};
 use quorate_node::internals::services::Cluster;
 use quorate_proto::v1::peer_request::Kind;
 

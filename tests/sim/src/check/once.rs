@@ -45,7 +45,6 @@ struct Correction {
 pub struct Once<'a> {
     calls: &'a IdempotentCalls,
     key_space: &'a KeySpace,
-    replays: &'a BTreeMap<ShardId, Replay>,
     /// The attempts to send each request and to use its handle.
     attempts: Vec<Vec<&'a Attempt>>,
     /// The place and time of each command that checks, reserves or adjusts a key.
@@ -88,11 +87,11 @@ fn is_success(reply: &&Reply) -> bool {
 
 impl<'a> Once<'a> {
     /// Indexes the calls and the logs.
-    pub fn new(calls: &'a IdempotentCalls, replays: &'a BTreeMap<ShardId, Replay>, key_space: &'a KeySpace) -> Self {
+    pub fn new(calls: &'a IdempotentCalls, replays: &BTreeMap<ShardId, Replay>, key_space: &'a KeySpace) -> Self {
         let mut attempts = vec![Vec::new(); calls.requests.len()];
         calls.attempts.iter().for_each(|attempt| attempts[attempt.request].push(attempt));
         let (executed, corrections, unstored) = Default::default();
-        let mut once = Once { calls, key_space, replays, attempts, executed, corrections, unstored, end: 0 };
+        let mut once = Once { calls, key_space, attempts, executed, corrections, unstored, end: 0 };
         for (shard, replay) in replays {
             once.end = once.end.max(replay.time_after(u64::MAX));
             once.unstored.extend(replay.unstored.iter().map(|position| (*shard, *position)));

@@ -318,7 +318,7 @@ mod tests {
     fn amendment_is_replaced_with_resulting_policy_set() {
         let policy = |id, limit| {
             let algorithm = AlgorithmDef::FixedWindow { limit, window: Micros(1_000_000) };
-            PolicyDef::new("window", algorithm).with_id(PolicyId(id))
+            PolicyDef::new("window", algorithm).with_id(quorate_core::PolicyId(id))
         };
         let set = |version, policies| PolicyDefs::new(PolicyVersion(version), policies);
         let old = set(1, vec![policy(1, 5), policy(2, 5), policy(3, 5)]);

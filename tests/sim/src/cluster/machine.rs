@@ -225,7 +225,7 @@ impl NodeMachine {
                 memory: u64::MAX,
                 commands_version: release,
             };
-            let exit_reason = match Node::start_with_config(config, environment, NodeTls::default()).await {
+            let exit_reason = match Node::start(config, environment, NodeTls::default()).await {
                 Err(why) => Exit::Failed(format!("startup failed: {why}")),
                 Ok(node) => {
                     shared.nodes.set(machine_id, Some(Arc::clone(&node)));

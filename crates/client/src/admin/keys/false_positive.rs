@@ -16,7 +16,7 @@ use crate::error::Error;
 pub struct Reported {}
 
 impl Admin {
-    /// The longest note of [`report_false_positive`](Self::report_false_positive). Not part of the stable API.
+    /// The longest note of [`report_false_positive`](Self::report_false_positive).
     #[doc(hidden)]
     pub const NOTE_BYTES: usize = REPORT_NOTE_BYTES / 2;
 

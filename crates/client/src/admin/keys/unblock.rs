@@ -19,7 +19,7 @@ pub struct Unblocked {
 
 impl Admin {
     /// Like [`Client::block`](crate::Client::block), but tells the cluster that an operator acts, so that the block is
-    /// audited without credentials too. Not part of the stable API.
+    /// audited without credentials too.
     #[doc(hidden)]
     pub async fn block(&self, policy: &str, key: &str, duration: Duration) -> Result<Duration, Error> {
         let duration_us = block_length(duration)?.0.unsigned_abs();

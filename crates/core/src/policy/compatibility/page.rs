@@ -12,7 +12,7 @@ fn matrix_row(setting: &Setting) -> String {
     format!("| `{}` | {} | {} |\n", setting.label, cells.join(" | "), excluded.collect::<Vec<_>>().join(", "))
 }
 
-/// Returns the page. Not part of the stable API.
+/// Returns the page.
 #[doc(hidden)]
 pub fn combinations_page() -> String {
     let (mut errors, mut warnings) = (String::new(), String::new());

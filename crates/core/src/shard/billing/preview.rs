@@ -10,7 +10,7 @@ use crate::shard::Shard;
 use crate::shard::billing::Billing;
 use crate::units::Stamp;
 
-/// The effects that an [`Assign`] would have. Not part of the stable API.
+/// The effects that an [`Assign`] would have.
 #[doc(hidden)]
 #[derive(Clone, Debug)]
 #[non_exhaustive]

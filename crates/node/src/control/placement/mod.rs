@@ -74,13 +74,8 @@ pub(crate) enum Step {
     },
 }
 
-/// Returns the steps to execute next, or an empty list if the cluster is balanced.
-pub(crate) fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> Vec<Step> {
-    let ranking = ranking(Ranking::default(), state, status, None);
-    next_with_backoff(state, status, &CrashBackoff::default(), Leaders::Spread, &ranking)
-}
-
-/// Like [`next`], and follows `ranking`. It gives no leadership to a node that `backoff` still holds back.
+/// Returns the steps to execute next, or an empty list if the cluster is balanced. They follow `ranking`, and give no
+/// leadership to a node that `backoff` still holds back.
 pub(crate) fn next_with_backoff(
     state: &ControlState,
     status: &v1::ClusterStatusResponse,

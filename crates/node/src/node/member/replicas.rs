@@ -76,7 +76,7 @@ impl RunningMember {
             let split = state.splits.creating(shard.id);
             // An original shard's log may still reach back to before its splits.
             let range = if split.is_some() { shard.arc } else { state.original_range(shard) };
-            let machine = ShardMachine::open_supporting(supported, shard.id, range, files.clone(), metrics).await;
+            let machine = ShardMachine::open(supported, shard.id, range, files.clone(), metrics).await;
             let machine = machine.map_err(|source| MemberError::OpenShard { shard: shard.id, source })?;
             let machine = match split {
                 Some(split) => self.start_child(&state, (shard, split), machine, &files, restarted_at).await?,

@@ -66,7 +66,11 @@ pub fn run(settings: Settings, env: impl FnOnce(Environment) -> Environment) -> 
 /// # Errors
 ///
 /// Fails in the same cases as [`run`].
-pub(crate) fn run_with_tls(config: Config, tls: NodeTls, env: impl FnOnce(Environment) -> Environment) -> Result<(), Failure> {
+pub(crate) fn run_with_tls(
+    config: Config,
+    tls: NodeTls,
+    env: impl FnOnce(Environment) -> Environment,
+) -> Result<(), Failure> {
     run_boxed(config, tls, Box::new(env))
 }
 
@@ -159,7 +163,7 @@ async fn serve(
     memory::warn_of_shortfall(settings, env.memory);
     task::spawn(memory::release_freed());
     let node = tokio::select! {
-        node = Node::start_with_config(node_config, env, tls.clone()) => node?,
+        node = Node::start(node_config, env, tls.clone()) => node?,
         // Startup can wait indefinitely for free disk space. No request has been answered yet, so it is safe to
         // abandon.
         () = &mut stop_signal => {

@@ -63,13 +63,8 @@ pub trait Cluster: Send + Sync + 'static {
     async fn probe_disk(&self) {}
     /// Returns this node's claim to judge a drain, a removal or a move.
     fn turn(&self) -> &Turn;
-    /// Records the number of clients in the whole cluster.
-    fn hear_of_clients(&self, total: u64);
-    /// Like [`hear_of_clients`](Self::hear_of_clients), with the groups of clients that have policy patterns. By default
-    /// they are ignored, so that every client counts under every policy.
-    fn record_clients(&self, total: u64, _groups: Vec<v1::ClientGroup>) {
-        self.hear_of_clients(total);
-    }
+    /// Records the number of clients in the whole cluster, and the groups of them that have policy patterns.
+    fn record_clients(&self, total: u64, groups: Vec<v1::ClientGroup>);
     /// Returns the cluster clock's current time.
     fn now(&self) -> Stamp;
     /// Changes the membership of a shard that this node leads to `replicas`. Returns whether the change is complete.

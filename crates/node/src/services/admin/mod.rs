@@ -49,8 +49,8 @@ use catch_up::Freshness;
 pub use cluster::Cluster;
 use security::Security;
 use status::StatusQueries;
-pub use status::{assemble};
-pub(crate) use status::{cluster_status};
+pub use status::assemble;
+pub(crate) use status::cluster_status;
 pub(crate) use turn::Turn;
 
 use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};

@@ -111,7 +111,7 @@ impl FakeCluster {
         let stops = node == ME && self.stops.load(Ordering::Relaxed);
         v1::NodeStatus {
             id: node.0,
-            version: "0.1.0".into(),
+            version: "0.7.0".into(),
             commands_version: COMMANDS_VERSION,
             cluster_version: self.state.lock().unwrap().cluster_version,
             replicas,
@@ -223,7 +223,7 @@ impl Cluster for FakeCluster {
         Err("not implemented by the fake".into())
     }
 
-    fn hear_of_clients(&self, _: u64) {}
+    fn record_clients(&self, _: u64, _: Vec<v1::ClientGroup>) {}
 
     fn turn(&self) -> &Turn {
         &self.turn

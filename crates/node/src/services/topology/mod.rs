@@ -82,12 +82,7 @@ struct Shared {
 }
 
 impl Subscribers {
-    /// Returns the number of open topology streams on this node.
-    pub(crate) fn count(&self) -> u64 {
-        locked(&self.0.by_patterns).values().sum()
-    }
-
-    /// Returns that number, and the groups of those streams whose clients have policy patterns.
+    /// Returns the number of open topology streams on this node, and the groups of those whose clients have policy patterns.
     pub(crate) fn count_with_groups(&self) -> (u64, Vec<v1::ClientGroup>) {
         let by_patterns = locked(&self.0.by_patterns);
         let groups = by_patterns.iter().filter(|(patterns, _)| !patterns.is_empty());

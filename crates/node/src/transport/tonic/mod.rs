@@ -35,7 +35,7 @@ use crate::tls::NodeTls;
 
 pub(crate) use self::join::announcement_of;
 pub(crate) use connection::cluster_of;
-pub use join::{TonicJoinTransport};
+pub use join::TonicJoinTransport;
 pub(crate) use join::{Probe, TlsJoinTransport};
 pub(crate) use server::PeerService;
 

@@ -1,5 +1,5 @@
 //! The rules of the `Keys` and `Plans` services that need no running node. Nodes and the fake cluster share them, so that
-//! both accept, refuse and answer alike. Not part of the stable API.
+//! both accept, refuse and answer alike.
 
 mod messages;
 mod status;

@@ -1,5 +1,5 @@
 //! The rules of the `Limits` and `Requests` services that need no running node. Nodes, the client and the fake cluster share
-//! them, so that all accept, refuse and answer alike. Not part of the stable API.
+//! them, so that all accept, refuse and answer alike.
 
 mod calls;
 mod corrections;

@@ -205,17 +205,13 @@ async fn assert_role_has_exactly_its_rights(caller: &Caller, role: &str) {
             assert_eq!(is_forbidden(&mut stream, &name, &frame).await, !has_role(roles), "{role} sends {name}");
         }
     }
-    let limits = vec![v1::NamedLimit { policy: "shop-cart".into(), key: "k".into(), cost: None }];
     let caller_limits = vec![v1::CallerLimit { policy: "shop-cart".into(), key: "k".into(), ..Default::default() }];
     for (peek, roles) in [(false, CHECKS), (true, ANY)] {
-        let check = v1::CheckRequest { limits: limits.clone(), peek, ..Default::default() }.encode_to_vec();
         let once = v1::LimitsCheckRequest { limits: caller_limits.clone(), peek, ..Default::default() };
         let with_id = v1::CheckWithId { request: None, call: Some(once.clone()) }.encode_to_vec();
-        for (path, request) in [
-            ("/quorate.v1.Checks/Check", check),
-            ("/quorate.v1.Limits/Check", once.encode_to_vec()),
-            ("/quorate.v1.Requests/Check", with_id),
-        ] {
+        for (path, request) in
+            [("/quorate.v1.Limits/Check", once.encode_to_vec()), ("/quorate.v1.Requests/Check", with_id)]
+        {
             let code = caller.call(&connection, path, Some(&request)).await.err().map(|(code, _)| code);
             assert_eq!(code, (!has_role(roles)).then_some(PERMISSION_DENIED), "{role} calls {path}, peek: {peek}");
         }
@@ -253,10 +249,7 @@ async fn assert_patterns_bind_every_operation(caller: &Caller) {
     assert_eq!(error_code(&stream.ask(&checks(&[99])).await), Some(ErrorCode::UnknownPolicy));
 
     let (connection, policy, key) = (caller.http2().await, || "billing".to_owned(), || "k".to_owned());
-    let limits = vec![v1::NamedLimit { policy: policy(), key: key(), cost: None }];
     let caller_limits = vec![v1::CallerLimit { policy: policy(), key: key(), ..Default::default() }];
-    let permits = vec![v1::Permit { policy: policy(), key: key(), cost: 1, receipt: Some(v1::Receipt::default()) }];
-    let permits = v1::PermitsRequest { permits }.encode_to_vec();
     let with_id = v1::CheckWithId {
         request: Some(v1::RequestId { id: "r".into(), ..Default::default() }),
         call: Some(v1::LimitsCheckRequest { limits: caller_limits.clone(), ..Default::default() }),
@@ -267,16 +260,16 @@ async fn assert_patterns_bind_every_operation(caller: &Caller) {
             "Requests/GiveUp",
             v1::GiveUpRequest { call: Some(v1::give_up_request::Call::Check(with_id)) }.encode_to_vec(),
         ),
-        ("Checks/Check", v1::CheckRequest { limits, ..Default::default() }.encode_to_vec()),
-        ("Checks/Check", v1::CheckRequest { caller_limits, ..Default::default() }.encode_to_vec()),
+        ("Limits/Check", v1::LimitsCheckRequest { limits: caller_limits, ..Default::default() }.encode_to_vec()),
         (
             "Checks/ReportFalsePositive",
             v1::FalsePositiveReport { policies: vec![policy()], ..Default::default() }.encode_to_vec(),
         ),
-        ("Keys/Adjust", v1::AdjustRequest { policy: policy(), key: key(), units: 1 }.encode_to_vec()),
+        (
+            "Limits/Adjust",
+            v1::LimitsAdjustRequest { policy: policy(), key: key(), units: 1, ..Default::default() }.encode_to_vec(),
+        ),
         ("Requests/Block", v1::BlockRequest { policy: policy(), key: key(), duration_us: 1 }.encode_to_vec()),
-        ("Keys/Renew", permits.clone()),
-        ("Keys/Release", permits),
     ] {
         let refused = caller.call(&connection, &format!("/quorate.v1.{call}"), Some(&request)).await;
         let (code, text) = refused.err().unwrap_or_default();

@@ -80,7 +80,7 @@ async fn reserved_connections_go_only_to_authenticated_nodes_and_operators() {
     };
     for (tls, method, code) in [
         (anonymous.clone(), "Peer/Identify", FAILED_PRECONDITION),
-        (pki.tls("shop", "client"), "Checks/Check", FAILED_PRECONDITION),
+        (pki.tls("shop", "client"), "Limits/Check", FAILED_PRECONDITION),
         (pki.tls("dashboard", "viewer"), "Admin/ClusterStatus", FAILED_PRECONDITION),
         (pki.tls("oncall", "operator"), "Admin/ClusterStatus", 0),
         (pki.tls("n2", "node"), "Peer/Identify", 0),

@@ -73,9 +73,9 @@ async fn connect(endpoint: &str, tls: Option<&Tls>) -> RawH2Client {
 
 /// Makes a unary check, and returns its status code and message.
 async fn unary_check(connection: &mut RawH2Client, key: u32) -> Result<(u32, String), h2::Error> {
-    let limits = vec![v1::NamedLimit { policy: UNARY.to_owned(), key: key.to_string(), cost: None }];
-    let request = v1::CheckRequest { limits, ..v1::CheckRequest::default() };
-    connection.ask("Checks/Check", &[], raw_h2::message(false, &request.encode_to_vec())).await
+    let limits = vec![v1::CallerLimit { policy: UNARY.to_owned(), key: key.to_string(), ..Default::default() }];
+    let request = v1::LimitsCheckRequest { limits, ..v1::LimitsCheckRequest::default() };
+    connection.ask("Limits/Check", &[], raw_h2::message(false, &request.encode_to_vec())).await
 }
 
 /// Asserts that the node at `endpoint` answers unary checks for keys of every shard, so also for other nodes' shards.

@@ -13,6 +13,12 @@ use super::*;
 use crate::control::command::COMMANDS_VERSION;
 use crate::control::state::tests::genesis;
 
+/// Returns the next steps of a cluster that spreads its leaders, and whose nodes have not crashed.
+fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> Vec<Step> {
+    let ranking = ranking(Ranking::default(), state, status, None);
+    next_with_backoff(state, status, &CrashBackoff::default(), Leaders::Spread, &ranking)
+}
+
 /// A model cluster in which every step takes effect immediately.
 struct ModelCluster {
     state: ControlState,

@@ -33,7 +33,14 @@ async fn append(net: &FakeNetwork, term: u64, previous: Option<LogId>, entries: 
 /// Returns the snapshot of an empty shard up to `last`, as the leader of term 4 sends it.
 async fn snapshot(last: LogId) -> SnapshotOut {
     let (_, files) = open(2, &MemoryDisk::new(2), 128 << 10).await;
-    let machine = ShardMachine::open(ShardId(GROUP.0), quorate_core::HashRange::WHOLE, files, Arc::default()).await;
+    let machine = ShardMachine::open(
+        quorate_core::ShardVersion::NEWEST,
+        ShardId(GROUP.0),
+        quorate_core::HashRange::WHOLE,
+        files,
+        Arc::default(),
+    )
+    .await;
     let handle = machine.unwrap().get_snapshot_builder().await.build_snapshot().await.unwrap().snapshot;
     let last_membership = StoredMembership::new(Some(log_id(1, 1)), members(&[1, 4]));
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership }.encode();

@@ -137,8 +137,14 @@ async fn start(net: &FakeNetwork, node: u64, memory: &MemoryDisk) -> Group<Shard
 /// Starts a shard's group on a log with segments of `segment_bytes`.
 async fn start_with(net: &FakeNetwork, node: u64, memory: &MemoryDisk, segment_bytes: u32) -> Group<ShardMachine> {
     let (log, files) = open(node, memory, segment_bytes).await;
-    let machine =
-        ShardMachine::open(ShardId(GROUP.0), quorate_core::HashRange::WHOLE, files.clone(), Arc::default()).await;
+    let machine = ShardMachine::open(
+        quorate_core::ShardVersion::NEWEST,
+        ShardId(GROUP.0),
+        quorate_core::HashRange::WHOLE,
+        files.clone(),
+        Arc::default(),
+    )
+    .await;
     start_machine(net, log, files, machine.unwrap()).await
 }
 

@@ -357,7 +357,7 @@ impl Cluster for MemoryCluster {
         unreachable!()
     }
 
-    fn hear_of_clients(&self, _: u64) {}
+    fn record_clients(&self, _: u64, _: Vec<v1::ClientGroup>) {}
 
     async fn go_over(&self, _: ShardId, _: &[NodeId]) -> Result<bool, String> {
         unreachable!()
