@@ -1,7 +1,20 @@
-//! The corrections that released shard versions can get wrong, as `CHANGELOG.md` lists them, and those that
-//! `docs/semantics.md` leaves open after a bucket's capacity was lowered.
+//! The corrections that old shard versions can get wrong, and those that `docs/semantics.md` leaves open after a bucket's
+//! capacity was lowered.
 //!
-//! Those versions must keep their results, because their replicas may run a released build. Each fault misjudges whether a
+//! - Below version 5, a key with an anchor can refund a charge of its earlier window after its plan starts or stops
+//!   naming a calendar policy.
+//! - Below version 6:
+//!   - a key with its own anchor can lose its refunds when the anchor or starting day of its plan or policy changes;
+//!   - a key whose override sets a window or an anchor can lose them when the policy's window changes after its
+//!     alignment or calendar has;
+//!   - when a policy gets its first plan, a key can lose the refunds of charges from before its assignment;
+//!   - after two changes of a token bucket's numbers, a charge above the present capacity can be refunded although
+//!     the rate has changed;
+//!   - a charge can be refunded after a reset, if an adjustment and another refund had taken the usage to 0.
+//! - From version 5 to 7, a key whose anchor equals that of a calendar policy can lose its refunds when its plan
+//!   starts or stops naming that policy, unless usage is recorded.
+//!
+//! Those versions must keep their results, because nodes replay their logs. Each fault misjudges whether a
 //! charge is void, in one direction. Whether it shows depends on what the shard has stored or swept, which the model does not
 //! know. So a history makes every correction, and one in a listed case must have exactly the right or the listed result.
 

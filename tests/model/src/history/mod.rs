@@ -110,7 +110,7 @@ pub struct Tally {
     pub stale_syncs: u64,
     /// Erasures that removed something.
     pub erasures: u64,
-    /// Corrections in a case that the manual or the changelog lists as an exception.
+    /// Corrections in a case that the module `exceptions` lists.
     pub exposed: u64,
     /// Those of them that had the wrong result.
     pub misjudged: u64,
