@@ -120,7 +120,7 @@ fn version_3_entry_refuses_what_it_does_not_know() {
         (vec![3, 8], "entry kind 8"),
         (vec![3, 7, 1, 0, 2, 0, 0, 1, 0, 99, 3, 0, 0, 0], "an operation's kind"),
         (vec![3, 2, 0, 2], "the kind of a policy change"),
-        (vec![3, 2, 0, 1, 0, 1, 0, 0, 1, 1, 3, 128, 128, 128], "a policy's options"),
+        (vec![3, 2, 0, 1, 0, 1, 0, 0, 1, 1, 4, 128, 128, 128, 1], "a policy's options"),
         (vec![3, 2, 0, 1, 0, 1, 0, 0, 1, 1, 3, 1, 2, 0], "the kind of a portion"),
         (vec![3, 2, 0, 1, 0, 1, 0, 0, 1, 1, 2, 0, 0], "a trailing field"),
         (vec![3, 4, 1, 1, 0, 4, 0, 0], "a step's flags"),

@@ -411,6 +411,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn snapshot_is_not_installed_while_another_shard_installs_one() {
         let mut leader = open(ShardVersion::NEWEST, files()).await.unwrap();
+        leader.skip_entry(log_id(1, 5));
         leader.covered.last_log_id = Some(log_id(1, 5));
         let Snapshot { meta, snapshot } = leader.get_snapshot_builder().await.build_snapshot().await.unwrap();
         let lock = Arc::new(tokio::sync::Mutex::new(()));
@@ -434,6 +435,7 @@ mod tests {
         ShardEntry::Upgrade(new).encode(&mut upgrade);
         let mut leader = open(new, leader_files.clone()).await.unwrap();
         leader.apply_entry(log_id(1, 5), &upgrade, true).await.unwrap();
+        leader.skip_entry(log_id(1, 5));
         leader.covered.last_log_id = Some(log_id(1, 5));
         let Snapshot { meta, snapshot } = leader.get_snapshot_builder().await.build_snapshot().await.unwrap();
 

@@ -30,11 +30,17 @@ pub(super) struct InstantShard {
     paused: watch::Receiver<bool>,
 }
 
+fn newest_shard(id: ShardId, arc: quorate_core::HashRange) -> Shard {
+    let mut shard = Shard::new(id, arc);
+    shard.apply_log_entry(Term(1), Index(0), &ShardEntry::Upgrade(ShardVersion::NEWEST), false).unwrap();
+    shard
+}
+
 impl InstantShard {
     /// Creates a shard that this node leads for as long as the returned sender lives.
     pub(super) fn new(id: ShardId, arc: quorate_core::HashRange) -> (InstantShard, watch::Sender<Leadership>) {
         let (sender, leadership) = watch::channel(led_by(ME));
-        let state = Arc::new(Mutex::new((Shard::new(id, arc), 0)));
+        let state = Arc::new(Mutex::new((newest_shard(id, arc), 0)));
         (InstantShard { id, state, leadership, paused: watch::channel(false).1 }, sender)
     }
 }
@@ -109,10 +115,6 @@ fn led_by(node: NodeId) -> Leadership {
 
 /// Returns a node that leads shard 1, the lower half of the ring. Shard 2 has no replica on it.
 async fn harness() -> Harness {
-    harness_at(ShardVersion::FIRST).await
-}
-
-async fn harness_at(version: ShardVersion) -> Harness {
     let clock = Arc::new(ManualClock::at(Wall(5_000_000)));
     let cluster = ClusterClock::new(ME, Arc::clone(&clock) as _);
     cluster.set_voters(vec![ME]);
@@ -121,8 +123,7 @@ async fn harness_at(version: ShardVersion) -> Harness {
     let set = PolicyDefs::new(PolicyVersion(4), [policy]);
     let (policies, follow) = watch::channel(set);
     let arc = Ring::even(2).arcs()[0].0;
-    let state = Arc::new(Mutex::new((Shard::new(ShardId(1), arc), 0)));
-    state.lock().unwrap().0.apply_log_entry(Term(1), Index(0), &ShardEntry::Upgrade(version), false).unwrap();
+    let state = Arc::new(Mutex::new((newest_shard(ShardId(1), arc), 0)));
     let (leadership, watched) = watch::channel(led_by(ME));
     let (paused, pausing) = watch::channel(false);
     let shard = InstantShard { id: ShardId(1), state: Arc::clone(&state), leadership: watched, paused: pausing };
@@ -189,7 +190,7 @@ async fn each_command_of_a_frame_is_answered() {
 
 #[tokio::test(start_paused = true)]
 async fn frame_of_repeats_is_refused_without_a_commit_unless_it_is_resent() {
-    let harness = harness_at(ShardVersion::NEWEST).await;
+    let harness = harness().await;
     let key = keys(true).next().unwrap();
     let opened =
         harness.state.lock().unwrap().0.apply_command(Term(1), Index(1), Stamp(0), &ShardCommand::OpenNextSession);

@@ -124,16 +124,10 @@ impl Ledger {
     }
 }
 
-/// Returns the commands and operations of a dumped entry, in the order of their execution. An entry has groups, or
-/// steps if the shard's escrow is open or a frame had operations.
+/// Returns the commands of a dumped entry, in the order of their execution.
 fn commands(entry: &Value) -> impl Iterator<Item = &Value> {
     fn list(value: &Value) -> impl Iterator<Item = &Value> {
         value.as_array().into_iter().flatten()
     }
-    let of_steps = list(&entry["steps"]).flat_map(|step| {
-        let mut items: Vec<&Value> = list(&step["group"]["commands"]).chain(list(&step["operations"])).collect();
-        items.sort_by_key(|item| item["place"].as_u64());
-        items
-    });
-    list(&entry["groups"]).flat_map(|group| list(&group["commands"])).chain(of_steps)
+    list(&entry["steps"]).flat_map(|step| list(&step["commands"]))
 }

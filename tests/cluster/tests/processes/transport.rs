@@ -165,8 +165,10 @@ async fn one_message_uses_bounded_memory() {
     }
 
     // Messages one byte over each method's size limit.
-    for (method, mib) in [("Checks/Frames", 4), ("Limits/Check", 4), ("Admin/PolicyApply", 8), ("Peer/Assign", 32)] {
-        let refused = raw.ask(method, &[], message(false, &vec![0; (mib << 20) + 1])).await;
+    for (method, kib) in
+        [("Checks/Frames", 4 << 10), ("Limits/Check", 64), ("Admin/PolicyApply", 8 << 10), ("Peer/Assign", 32 << 10)]
+    {
+        let refused = raw.ask(method, &[], message(false, &vec![0; (kib << 10) + 1])).await;
         let (status, text) = refused.expect("the call ends with a status");
         assert!(status == OUT_OF_RANGE && text.contains("the limit is"), "{method}: {status} {text}");
     }
@@ -174,7 +176,6 @@ async fn one_message_uses_bounded_memory() {
     // Messages of the maximum size that consist only of empty repeated fields.
     let crowds = [
         ("Checks/Frames", 17, 4),
-        ("Limits/Check", 1, 4),
         ("Checks/ReportFalsePositive", 1, 4),
         ("Admin/PolicyApply", 1, 8),
         ("Admin/ClusterInit", 1, 8),

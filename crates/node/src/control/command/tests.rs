@@ -44,11 +44,8 @@ fn commands_keep_the_versions_that_release_0_1_0_reads() {
 }
 
 #[test]
-fn options_and_capabilities_are_logged_only_from_version_3() {
+fn command_with_options_records_the_version_that_they_need() {
     let mut policy = PolicyDef::new("a", AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000) });
-    let plain = PutPolicies::new([&policy]).by(&Capabilities::current(), 2);
-    assert_eq!(plain, PutPolicies { policies: plain.policies.clone(), ..PutPolicies::default() });
-    assert_eq!(plain.defs().unwrap(), [policy.clone()]);
     policy.lease = Some(Portion::Ppm(50_000));
     let command = ControlCommand::PutPolicies(PutPolicies::new([&policy]));
     assert_eq!(ControlCommand::decode(&command.encode(), 2), Err(ControlDecodeError::Newer { needs: 3, known: 2 }));

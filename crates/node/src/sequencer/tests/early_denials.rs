@@ -191,7 +191,6 @@ impl Harness {
 /// Returns a harness in which [`KEY`] has used up its caller's limit of 10, and the logged denial of one more unit.
 async fn exhausted_callers_limit(escrow: Option<Portion>) -> (Harness, Answer) {
     let mut harness = harness(LARGE_QUEUE);
-    harness.fake.inner().allowed_version.send_replace(ShardVersion::NEWEST);
     harness.fake.lead(1, ME);
     harness.commit_entries().await;
     let algorithm = AlgorithmDef::FixedWindow { limit: 1_000, window: Micros(60_000_000) };

@@ -207,12 +207,6 @@ async fn due_plan_changes_are_stored_by_ticks_ahead_of_an_edit_and_frames_pass_b
         PolicyDefs::new(PolicyVersion(version), [policy.with_id(PolicyId(1))])
     };
     let harness = harness(LARGE_QUEUE);
-    harness
-        .fake
-        .inner()
-        .state
-        .apply_log_entry(Term(1), Index(0), &ShardEntry::Upgrade(ShardVersion::NEWEST), false)
-        .unwrap();
     let change = PolicyChange::new(&PolicyDefs::default(), &with_plan(1, 5));
     harness
         .fake
@@ -224,7 +218,6 @@ async fn due_plan_changes_are_stored_by_ticks_ahead_of_an_edit_and_frames_pass_b
         let change = PlanChange::assign(Assignment::new(number.to_string(), "pro")).with_at(Stamp(2));
         harness.fake.apply_foreign(&Assign::new(&RingSecret([1; 16]), &TableSecret([2; 16]), change).into());
     }
-    harness.fake.inner().allowed_version.send_replace(ShardVersion::NEWEST);
     harness.fake.lead(1, ME);
     harness.publish_policies(&with_plan(2, 6)).await;
     harness.submit(1, 1, LONG_TIMEOUT);

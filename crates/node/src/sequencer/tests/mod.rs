@@ -159,13 +159,15 @@ impl Proposer for FakeShard {
 impl FakeShard {
     fn new() -> FakeShard {
         let (sender, receiver) = watch::channel(Leadership::default());
+        let mut state = Shard::new(ShardId(1), quorate_core::HashRange::WHOLE);
+        state.apply_log_entry(Term(1), Index(0), &ShardEntry::Upgrade(ShardVersion::NEWEST), false).unwrap();
         let inner = Inner {
             leadership: Some(sender),
-            state: Shard::new(ShardId(1), quorate_core::HashRange::WHOLE),
+            state,
             index: 0,
             waiting: VecDeque::new(),
             log: Vec::new(),
-            allowed_version: watch::Sender::new(ShardVersion::FIRST),
+            allowed_version: watch::Sender::new(ShardVersion::NEWEST),
             refuse: false,
             lease: true,
             loses_lease_on_read: false,

@@ -20,9 +20,8 @@ use crate::caps;
 use crate::control::{ControlAnswer, ControlCommand};
 use crate::random::SystemRandom;
 
-fn services(cluster_version: u32) -> (Arc<FakeCluster>, Security<FakeCluster>) {
+fn services() -> (Arc<FakeCluster>, Security<FakeCluster>) {
     let cluster = fake_cluster(Some(LEADER));
-    cluster.state.lock().unwrap().cluster_version = cluster_version;
     (Arc::clone(&cluster), Security { admin: Admin::new(cluster), random: Arc::new(SystemRandom) })
 }
 
@@ -66,7 +65,7 @@ fn summary(entry: &v1::AuditEntry) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn history_has_each_change_with_its_message_and_definitions() {
-    let (_, security) = services(3);
+    let (_, security) = services();
     let admin = &security.admin;
     admin.policy_apply(Request::new(apply(vec![window("a", 1), window("b", 1)]))).await.unwrap();
     for _ in 0..2 {
@@ -104,7 +103,7 @@ async fn history_has_each_change_with_its_message_and_definitions() {
 
 #[tokio::test(start_paused = true)]
 async fn retried_change_happens_and_is_audited_once() {
-    let (cluster, security) = services(3);
+    let (cluster, security) = services();
     *cluster.responses_to_lose.lock().unwrap() = 1;
     let created = security.token_create(new_token(3)).await.unwrap().into_inner().info.unwrap();
     assert_eq!((created.id, created.expires_us, cluster.state.lock().unwrap().tokens.iter().len()), (1, 80, 1));
@@ -121,10 +120,11 @@ async fn retried_change_happens_and_is_audited_once() {
 
 #[tokio::test(start_paused = true)]
 async fn upgrade_and_actions_on_nodes_are_audited_unless_they_certainly_failed() {
-    let (cluster, security) = services(2);
+    let (cluster, security) = services();
+    cluster.state.lock().unwrap().cluster_version = 7;
     let admin = &security.admin;
     for dry_run in [true, false, false] {
-        admin.cluster_upgrade(Request::new(v1::ClusterUpgradeRequest { version: 3, dry_run })).await.unwrap();
+        admin.cluster_upgrade(Request::new(v1::ClusterUpgradeRequest { version: 8, dry_run })).await.unwrap();
     }
     let drain = async |node| admin.node_drain(Request::new(v1::NodeDrainRequest { node, force: true })).await;
     drain(9).await.unwrap_err();
@@ -146,7 +146,7 @@ async fn upgrade_and_actions_on_nodes_are_audited_unless_they_certainly_failed()
             "leader.transfer shard 1: to n2, outcome unknown",
             "node.drain n3: forced, outcome unknown",
             "node.drain n2: forced",
-            "cluster.upgrade quorate: from version 2 to 3"
+            "cluster.upgrade quorate: from version 7 to 8"
         ]
     );
 }
@@ -154,7 +154,7 @@ async fn upgrade_and_actions_on_nodes_are_audited_unless_they_certainly_failed()
 #[tokio::test(start_paused = true)]
 async fn action_during_an_election_is_audited_afterward() {
     for (outage, expected) in [(caps::AUDIT_RETRY_TIMEOUT / 2, 1), (caps::AUDIT_RETRY_TIMEOUT, 0)] {
-        let (cluster, security) = services(3);
+        let (cluster, security) = services();
         cluster.leadership.send_modify(|leadership| leadership.leader = None);
         let started = Instant::now();
         security.admin.node_drain(Request::new(v1::NodeDrainRequest { node: 2, force: true })).await.unwrap();
@@ -170,7 +170,7 @@ async fn action_during_an_election_is_audited_afterward() {
 
 #[tokio::test(start_paused = true)]
 async fn lagging_node_catches_up_before_it_lists_policies() {
-    let (cluster, security) = services(3);
+    let (cluster, security) = services();
     let admin = &security.admin;
     *cluster.others_last_audit_entry.lock().unwrap() = 1;
     let replication = async {
@@ -189,7 +189,7 @@ async fn lagging_node_catches_up_before_it_lists_policies() {
 
 #[tokio::test(start_paused = true)]
 async fn policies_are_listed_in_time_although_the_leader_is_silent() {
-    let (cluster, security) = services(3);
+    let (cluster, security) = services();
     cluster.silent.lock().unwrap().push(LEADER);
     for (deadline, waited_ms) in [("160m", 70), ("1M", 1_000)] {
         let (mut request, started) = (Request::new(v1::PolicyListRequest::default()), Instant::now());
@@ -201,7 +201,7 @@ async fn policies_are_listed_in_time_although_the_leader_is_silent() {
 
 #[tokio::test(start_paused = true)]
 async fn actions_are_audited_although_the_caller_disconnects() {
-    let (cluster, security) = services(3);
+    let (cluster, security) = services();
     let (admin, gate) = (&security.admin, Gate::new(AuthMode::Off, || None, || Stamp(0)));
     fn admitted<Q>(gate: &Gate, message: Q) -> Request<Q> {
         let mut request = Request::new(message);
@@ -219,8 +219,8 @@ async fn actions_are_audited_although_the_caller_disconnects() {
     let transfer = admin.leader_transfer(admitted(&gate, v1::LeaderTransferRequest { shard: 1, to: 2 }));
     assert!(transfer.now_or_never().is_none());
     cluster.silent.lock().unwrap().clear();
-    cluster.state.lock().unwrap().cluster_version = 2;
-    let upgrade = admin.cluster_upgrade(admitted(&gate, v1::ClusterUpgradeRequest { version: 3, dry_run: false }));
+    cluster.state.lock().unwrap().cluster_version = 7;
+    let upgrade = admin.cluster_upgrade(admitted(&gate, v1::ClusterUpgradeRequest { version: 8, dry_run: false }));
     // Without a leader, the raise is retried.
     cluster.leadership.send_modify(|leadership| leadership.leader = None);
     assert!(timeout(caps::ADMIN_TIMEOUT / 2, upgrade).await.is_err());
@@ -231,35 +231,31 @@ async fn actions_are_audited_although_the_caller_disconnects() {
         [
             "node.drain n3: outcome unknown",
             "leader.transfer shard 1: to n2, outcome unknown",
-            "cluster.upgrade quorate: from version 2 to 3, outcome unknown"
+            "cluster.upgrade quorate: from version 7 to 8, outcome unknown"
         ]
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn older_cluster_stores_nothing_new_and_names_the_upgrade() {
-    let (cluster, security) = services(2);
+async fn cluster_below_the_serving_version_logs_only_removals() {
+    let (cluster, security) = services();
+    cluster.state.lock().unwrap().cluster_version = 2;
     let admin = &security.admin;
-    admin.policy_apply(Request::new(apply(vec![window("a", 1)]))).await.unwrap();
     admin.node_remove(Request::new(v1::NodeRemoveRequest { node: 3, heir: 0, undo: false })).await.unwrap();
-    admin.node_drain(Request::new(v1::NodeDrainRequest { node: 2, force: true })).await.unwrap();
     for refusal in [
         security.token_create(new_token(0)).await.unwrap_err(),
-        security.audit_list(Request::new(Default::default())).await.unwrap_err(),
-        commit(admin, Change::Apply(apply(vec![window("a", 2)])), "why").await.unwrap_err(),
-        set_at(admin, 0).await.unwrap_err(),
+        admin.policy_apply(Request::new(apply(vec![window("a", 1)]))).await.unwrap_err(),
     ] {
-        assert!(refusal.code() == Code::FailedPrecondition && refusal.message().contains("quorate cluster upgrade"));
+        assert!(refusal.code() == Code::Unavailable && refusal.message().contains("being upgraded"), "{refusal}");
     }
-    assert!(matches!(&history(admin).await[..], [only] if only.record.is_some() && only.edits.is_empty()));
-    let released = ["head", "node/", "shard/", "policy/", "history/"];
+    let released = ["head", "node/", "shard/"];
     let parts = cluster.state.lock().unwrap().to_parts();
     assert!(parts.keys().all(|name| released.iter().any(|kind| name.starts_with(kind))), "{:?}", parts.keys());
 }
 
 #[tokio::test]
 async fn command_is_refused_if_its_author_is_revoked_before_it_is_applied() {
-    let (cluster, security) = services(crate::control::COMMANDS_VERSION);
+    let (cluster, security) = services();
     let token_id = security.token_create(new_token(0)).await.unwrap().into_inner().info.unwrap().id;
     let fingerprint = bytes::Bytes::from_static(&[7; 32]);
     let by_token = v1::AuditEntry { token_id, ..Default::default() };
@@ -273,10 +269,6 @@ async fn command_is_refused_if_its_author_is_revoked_before_it_is_applied() {
     ] {
         let command = super::audit::attach(&*cluster, ControlCommand::NodeArrived(LEADER), &entry);
         assert_eq!(command.required_version(), 5);
-        assert_eq!(
-            super::audit::attach(&*services(4).0, ControlCommand::NodeArrived(LEADER), &entry).required_version(),
-            3
-        );
         let mut state = cluster.state.lock().unwrap();
         assert_eq!([state.apply(command.clone()), state.apply(revocation)], [ControlAnswer::Done, ControlAnswer::Done]);
         let before = state.clone();

@@ -536,15 +536,6 @@ async fn only_callers_with_the_capability_see_and_replace_an_escrow() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn escrow_needs_cluster_version_3() {
-    let cluster = fake_cluster(Some(ME));
-    cluster.state.lock().unwrap().cluster_version = 2;
-    let refused = apply(&cluster, apply_request(vec![escrowed()])).await.unwrap_err();
-    assert_eq!(refused.code(), Code::FailedPrecondition);
-    assert!(refused.message().starts_with("escrow needs cluster version 3, but the cluster is at version 2; "));
-}
-
-#[tokio::test(start_paused = true)]
 async fn changes_return_the_previous_policies_and_are_logged() {
     let cluster = fake_cluster(Some(LEADER));
     apply(&cluster, apply_request(vec![window("a", 1), window("b", 2)])).await.unwrap();

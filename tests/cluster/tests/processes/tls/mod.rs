@@ -74,8 +74,11 @@ async fn connect(endpoint: &str, tls: Option<&Tls>) -> RawH2Client {
 /// Makes a unary check, and returns its status code and message.
 async fn unary_check(connection: &mut RawH2Client, key: u32) -> Result<(u32, String), h2::Error> {
     let limits = vec![v1::CallerLimit { policy: UNARY.to_owned(), key: key.to_string(), ..Default::default() }];
-    let request = v1::LimitsCheckRequest { limits, ..v1::LimitsCheckRequest::default() };
-    connection.ask("Limits/Check", &[], raw_h2::message(false, &request.encode_to_vec())).await
+    // The ID lets the node resend the check if it replaces a link meanwhile.
+    let id = v1::RequestId { id: rand::random::<u64>().to_string(), ..Default::default() };
+    let request =
+        v1::CheckWithId { request: Some(id), call: Some(v1::LimitsCheckRequest { limits, ..Default::default() }) };
+    connection.ask("Requests/Check", &[], raw_h2::message(false, &request.encode_to_vec())).await
 }
 
 /// Asserts that the node at `endpoint` answers unary checks for keys of every shard, so also for other nodes' shards.

@@ -68,8 +68,8 @@ impl std::ops::Deref for Leader {
 }
 
 impl Leader {
-    /// Returns the leader of a shard that may not be upgraded yet.
-    async fn at_first_version() -> Leader {
+    /// Returns a leader that has committed nothing yet.
+    async fn elected() -> Leader {
         let time = ManualClock::at(Wall(START));
         let clock = ClusterClock::new(ME, std::sync::Arc::new(time.clone()));
         clock.set_voters(vec![ME]);
@@ -83,9 +83,8 @@ impl Leader {
     }
 
     async fn closed() -> Leader {
-        let leader = Leader::at_first_version().await;
-        leader.fake.inner().allowed_version.send_replace(ShardVersion::NEWEST);
-        assert_eq!(leader.commit_all().await, ["upgrade", "policies"]);
+        let leader = Leader::elected().await;
+        assert_eq!(leader.commit_all().await, ["policies"]);
         leader
     }
 
@@ -210,17 +209,6 @@ impl Leader {
 fn verdict(result: &CommandResult) -> (bool, u64) {
     let Answer::Decision(decision) = &result.answer else { panic!("{result:?}") };
     (decision.allowed, decision.limits[0].remaining)
-}
-
-#[tokio::test(start_paused = true)]
-async fn policies_with_options_wait_for_the_upgrade() {
-    let leader = Leader::at_first_version().await;
-    assert!(leader.run(300).await.is_empty());
-    leader.fake.inner().allowed_version.send_replace(ShardVersion::NEWEST);
-    leader.settle().await;
-    assert_eq!(leader.proposed(), ["upgrade"]);
-    assert_eq!(leader.commit_all().await, ["upgrade", "policies"]);
-    assert_eq!(leader.fake.policy_defs(), policy_defs(1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -23,20 +23,6 @@ impl Leader {
 }
 
 #[tokio::test(start_paused = true)]
-async fn operations_are_refused_below_version_3_and_the_rest_of_the_frame_is_decided() {
-    let mut leader = Leader::at_first_version().await;
-    leader.send([ShardCommand::Tick, adjust(EXACT, 1, 1)]);
-    assert_eq!(leader.commit_all().await, ["batch"]);
-    let answers = leader.harness.reply().await.outcome.unwrap().into_iter().map(|result| result.answer);
-    let refused = Answer::Refused(Refusal::Invalid(reasons::NEEDS_UPGRADE));
-    assert_eq!(answers.collect::<Vec<_>>(), [Answer::Done, refused.clone()]);
-
-    leader.send([adjust(EXACT, 1, 1)]);
-    assert_eq!(leader.outcomes().remove(0).unwrap().answer, refused);
-    assert!(leader.commit_all().await.is_empty());
-}
-
-#[tokio::test(start_paused = true)]
 async fn check_is_not_denied_early_past_an_operation_that_helps_it() {
     let reset = ShardCommand::ResetAndCount { policy: EXACT, key: fingerprint(1) };
     for operation in [override_of(EXACT, 1, 2), adjust(EXACT, 1, -1), reset] {

@@ -72,10 +72,11 @@ impl MemoryCluster {
         MemoryCluster::at(ShardVersion::NEWEST)
     }
 
+    /// Returns a cluster whose shards store their records as `version` did.
     pub(super) fn at(version: ShardVersion) -> MemoryCluster {
         let mut state = ControlState::default();
         state.apply(ControlCommand::Genesis(genesis()));
-        state.cluster_version = version.get();
+        state.cluster_version = ShardVersion::NEWEST.get();
         state.last_node = COORDINATOR;
         let file = quorate_core::policy::file::parse_file(POLICIES, "policies").unwrap();
         let answer = state.apply(ControlCommand::PutPolicies(put_of(&file.defs)));
@@ -131,7 +132,7 @@ impl MemoryCluster {
         self.apply_to_all(&ShardEntry::batch(ShardVersion::FIRST, stamp, groups));
     }
 
-    /// Raises the shards' version. The node has not heard of it yet.
+    /// Raises the shards' version.
     pub(super) fn upgrade_shards(&self) {
         self.apply_to_all(&ShardEntry::Upgrade(ShardVersion::NEWEST));
     }

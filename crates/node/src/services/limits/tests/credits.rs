@@ -54,19 +54,3 @@ async fn handle_returns_credits_only_if_its_charge_could_take_them() {
         assert_eq!(details(&after), [(remaining, Some(balance), "")]);
     }
 }
-
-#[tokio::test(start_paused = true)]
-async fn credits_unblock_sync_and_erase_need_cluster_version_6() {
-    let service = MemoryCluster::at(ShardVersion::V5).keys_service();
-    let add = v1::CreditsChangeRequest::new("bucket", CreditChange::add("k", "lot", 1));
-    let key = v1::NamedKey { policy: "bucket".into(), key: "k".into() };
-    for status in [
-        Plans::credits_change(&service, Request::new(add)).await.unwrap_err(),
-        Keys::unblock(&service, Request::new(key)).await.unwrap_err(),
-        Plans::revision(&service, Request::new(Default::default())).await.unwrap_err(),
-        Plans::sync(&service, Request::new(Default::default())).await.unwrap_err(),
-        Keys::erase(&service, Request::new(Default::default())).await.unwrap_err(),
-    ] {
-        assert!(status.message().contains("needs cluster version 6, but the cluster is at version 5"), "{status}");
-    }
-}

@@ -279,16 +279,12 @@ async fn explicit_refund_moves_a_repeat_on_only_if_it_asks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn attempt_costs_no_entry_and_six_bytes_and_is_ignored_below_version_7() {
+async fn attempt_costs_no_entry_and_six_bytes() {
     for pinned in orders() {
         let numbered = Order { cluster: MemoryCluster::new(), ..pinned.clone() };
         assert!(pinned.is_served(id("r")).await && numbered.is_served(attempt("r", 1)).await);
         let bytes = |order: &Order| order.cluster.record_bytes().iter().sum::<u64>();
         assert_eq!((numbered.cluster.entries(), bytes(&numbered)), (pinned.cluster.entries(), bytes(&pinned) + 6));
-
-        let older = Order { cluster: MemoryCluster::at(ShardVersion::for_cluster(6)), ..pinned.clone() };
-        assert!(older.is_served(attempt("r", 1)).await);
-        assert_eq!((reason(older.give_up(attempt("r", 1)).await), older.bills()), ("unsupported".into(), 1));
     }
 }
 

@@ -106,9 +106,9 @@ async fn invalid_requests_say_why_and_leave_their_key_unused() {
     assert_eq!(reason(cluster.send(permit).await), "InvalidArgument");
     assert!(is_allowed(&cluster.check(&valid, "k").await.unwrap()) && cluster.used("api", "a") == 1);
 
-    Arc::make_mut(&mut cluster.world().state).cluster_version = 2;
-    assert_eq!(reason(cluster.check(&valid, "").await), "unsupported");
-    assert_eq!(reason(cluster.service().refund(Request::new(v1::HandleRequest::default())).await), "unsupported");
+    Arc::make_mut(&mut cluster.world().state).cluster_version = 7;
+    assert_eq!(reason(cluster.check(&valid, "").await), "Unavailable");
+    assert_eq!(reason(cluster.service().refund(Request::new(v1::HandleRequest::default())).await), "Unavailable");
 }
 
 #[tokio::test(start_paused = true)]

@@ -154,37 +154,18 @@ async fn node_with_a_wrong_clock_charges_once_and_refunds_a_denial() {
 
 #[tokio::test(start_paused = true)]
 async fn call_without_a_key_peeks_first_after_a_denial() {
-    for (version, expected) in [(7, [2, 3, 2, 4, 2]), (6, [2, 3, 3, 2, 2])] {
-        let cluster = MemoryCluster::at(quorate_core::ShardVersion::for_cluster(version));
-        let (service, commands) = (cluster.service(), Arc::new(AtomicU32::new(0)));
-        let counter = Arc::clone(&commands);
-        cluster.set_network(move |_, command| {
-            counter.fetch_add(command.command.is_some().into(), Ordering::Relaxed);
-            PROMPT
-        });
-        for (cost, expected) in [1, 100, 100, 1, 1].into_iter().zip(expected) {
-            let response = service.check(Request::new(request(&two_limits(&cluster, cost), ""))).await.unwrap();
-            assert_eq!((is_allowed(response.get_ref()), commands.swap(0, Ordering::Relaxed)), (cost == 1, expected));
-        }
-        assert_eq!(used(&cluster), [30, 3]);
+    let cluster = MemoryCluster::new();
+    let (service, commands) = (cluster.service(), Arc::new(AtomicU32::new(0)));
+    let counter = Arc::clone(&commands);
+    cluster.set_network(move |_, command| {
+        counter.fetch_add(command.command.is_some().into(), Ordering::Relaxed);
+        PROMPT
+    });
+    for (cost, expected) in [1, 100, 100, 1, 1].into_iter().zip([2, 3, 2, 4, 2]) {
+        let response = service.check(Request::new(request(&two_limits(&cluster, cost), ""))).await.unwrap();
+        assert_eq!((is_allowed(response.get_ref()), commands.swap(0, Ordering::Relaxed)), (cost == 1, expected));
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn denials_are_not_remembered_below_version_7() {
-    for version in [6, 7] {
-        let cluster = MemoryCluster::at(quorate_core::ShardVersion::for_cluster(version));
-        let keys = cluster.keys_service();
-        let (state, now) = (Arc::clone(&cluster.world().state), tokio::time::Instant::now());
-        let call = keys.forwarder.own_call(Arc::clone(&state), now);
-        let service = crate::services::Limits::new(keys, Arc::new(crate::random::SeededRandom::new(1)));
-        let request = request(&two_limits(&cluster, 101), "");
-        assert!(!is_allowed(service.check(Request::new(request.clone())).await.unwrap().get_ref()));
-        let hashes = request.limits.iter().map(|limit| {
-            state.table_secret().hash(state.policy_defs().named(&limit.policy).unwrap().id, limit.key.as_bytes())
-        });
-        assert_eq!(call.denied_keys().contains_any(hashes, now), version == 7);
-    }
+    assert_eq!(used(&cluster), [30, 3]);
 }
 
 const LOGIN: &str = "[[policy]]\nname = 'login'\nalgorithm = 'sliding_log'\nlimit = 5\nwindow = '366d'\n";

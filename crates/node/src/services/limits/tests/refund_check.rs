@@ -169,10 +169,8 @@ async fn refund_that_a_shard_forgot_below_version_6_is_not_made_again() {
     let message = message(&limits, true);
     cluster.check(&limits, "").await.unwrap();
     let handle = check(&cluster, &message).await.refund_handle.unwrap().text;
-    assert_eq!(reason(refund(&cluster, &message).await), "unsupported");
     cluster.refund(&handle).await.unwrap();
     cluster.upgrade_shards();
-    Arc::make_mut(&mut cluster.world().state).cluster_version = ShardVersion::NEWEST.get();
     assert_eq!(refund(&cluster, &message).await.unwrap(), 1);
     cluster.advance(600);
     assert_eq!(reason(refund(&cluster, &message).await), "handle_expired");

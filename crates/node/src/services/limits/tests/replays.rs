@@ -49,7 +49,7 @@ async fn only_a_stored_answer_is_marked_as_replayed() {
 
 #[tokio::test(start_paused = true)]
 async fn spent_handle_stays_spent_through_restores_and_an_upgrade() {
-    for (version, upgrades) in [(ShardVersion::V3, false), (ShardVersion::V3, true), (ShardVersion::NEWEST, false)] {
+    for (version, upgrades) in [(ShardVersion::V5, true), (ShardVersion::NEWEST, false)] {
         let cluster = MemoryCluster::at(version);
         let (spent, unspent) = (cluster.handle_of(90, "spent").await, cluster.handle_of(10, "unspent").await);
         cluster.settle(&spent, &[1]).await.unwrap();
@@ -72,7 +72,7 @@ async fn spent_handle_stays_spent_through_restores_and_an_upgrade() {
 
 #[tokio::test(start_paused = true)]
 async fn permit_is_replayed_as_a_grant_only_while_it_counts() {
-    for version in [ShardVersion::V3, ShardVersion::NEWEST] {
+    for version in [ShardVersion::V5, ShardVersion::NEWEST] {
         for (shards, is_released) in [(1, false), (1, true), (2, false), (2, true)] {
             let cluster = MemoryCluster::at(version);
             let keys = cluster.keys();

@@ -83,15 +83,12 @@ async fn denial_is_stored_only_if_the_caller_or_the_node_has_resent_the_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn invalid_request_and_old_cluster_are_refused() {
-    let (cluster, limits) = (MemoryCluster::at(ShardVersion::V4), [limit("api", "k", 1)]);
+async fn invalid_request_is_refused() {
+    let (cluster, limits) = (MemoryCluster::new(), [limit("api", "k", 1)]);
     for request in [id(""), id(&"x".repeat(256)), lasting(9), lasting(86_401)] {
         assert_eq!(reason(cluster.request(&limits, request).await), "InvalidArgument");
     }
-    assert_eq!(
-        (reason(cluster.request(&limits, id("r")).await), cluster.used("api", "k")),
-        ("unsupported".to_owned(), 0)
-    );
+    assert_eq!(cluster.used("api", "k"), 0);
 }
 
 #[tokio::test(start_paused = true)]

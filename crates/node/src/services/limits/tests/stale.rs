@@ -15,15 +15,3 @@ async fn stale_node_serves_the_policies_that_it_knows_and_denies_no_other() {
         assert!(!status.metadata().contains_key(trailers::MAY_HAVE_CHARGED));
     }
 }
-
-#[tokio::test(start_paused = true)]
-async fn stale_node_does_not_call_a_feature_unsupported() {
-    let cluster = MemoryCluster::at(quorate_core::ShardVersion::V4);
-    let floor = [CallerLimit { leave_units: 1, ..limit("api", "k", 1) }];
-    let call = || v1::CheckWithId { request: None, call: Some(request(&floor, "")) };
-    let service = cluster.service();
-    let check = || v1::requests_server::Requests::check(&service, Request::new(call()));
-    assert_eq!(reason(check().await), trailers::UNSUPPORTED);
-    cluster.world().is_stale = true;
-    assert_eq!(reason(check().await), "Unavailable");
-}
