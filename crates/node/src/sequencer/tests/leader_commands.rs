@@ -19,9 +19,9 @@ async fn new_policy_set_is_proposed_once() {
     harness.fake.lead(3, ME);
     harness.settle().await;
     let installs = |fake: &FakeShard| {
-        let log = &fake.inner().log;
-        let is_install = |step: &&ShardStep| matches!(&step.group.commands[0].1, ShardCommand::ChangePolicies(change) if !change.is_amendment());
-        log.iter().flat_map(ShardEntry::steps).filter(is_install).count()
+        let is_install =
+            |entry: &&ShardEntry| matches!(entry, ShardEntry::Policies { change, .. } if !change.is_amendment());
+        fake.inner().policy_entries.iter().filter(is_install).count()
     };
     assert_eq!(
         (installs(&harness.fake), harness.fake.policy_defs().version(), harness.waiting()),
@@ -50,7 +50,7 @@ async fn policy_changes_are_not_added_to_a_full_batch() {
         harness.settle().await;
     }
     let commands: Vec<usize> = harness.fake.inner().log.iter().map(command_count).collect();
-    assert_eq!(commands, [1, 1, 1, 1, COMMANDS_PER_BATCH]);
+    assert_eq!(commands, [1, 1, 1, COMMANDS_PER_BATCH]);
     assert_eq!(harness.fake.policy_defs().version(), PolicyVersion(1));
 }
 
@@ -79,7 +79,7 @@ async fn only_changed_policies_are_proposed() {
         batch.encode(&mut bytes);
         bytes.len()
     };
-    let bytes: Vec<usize> = harness.fake.inner().log.iter().map(encoded).collect();
+    let bytes: Vec<usize> = harness.fake.inner().policy_entries.iter().map(encoded).collect();
     assert!(bytes.len() == 3 && bytes[0] > 50_000 && bytes[1..].iter().all(|bytes| *bytes < 100), "{bytes:?}");
 }
 
@@ -111,7 +111,9 @@ async fn policy_set_rejected_by_the_shard_is_not_proposed_again() {
     harness.submit(1, 1, LONG_TIMEOUT);
     harness.settle().await;
     assert!(harness.fake.commit());
-    assert_eq!(harness.fake.inner().log.iter().map(tags).collect::<Vec<_>>(), [[0], [1]]);
+    assert_eq!(harness.fake.inner().log.iter().map(tags).collect::<Vec<_>>(), [[1]]);
+    harness.settle().await;
+    assert_eq!((harness.waiting(), harness.fake.policy_defs().version()), (0, PolicyVersion(0)));
     let newest = policy_set(2, [1, 2]);
     harness.publish_policies(&newest).await;
     assert!(harness.fake.commit());
@@ -156,14 +158,17 @@ async fn policy_set_rejected_by_raft_is_retried_in_the_same_term() {
     harness.settle().await;
     for _ in 0..3 {
         // Reject the proposal without ending the term, as Raft does while it has no quorum.
-        let (_, _, ticket) = harness.fake.inner().waiting.pop_front().expect("the policy set should be proposed");
-        ticket.send(Err(ProposeError::NotLeader { leader: None })).unwrap();
+        let waiting = std::mem::take(&mut harness.fake.inner().waiting);
+        assert_eq!(waiting.len(), 2, "the bounds and the policy set should be proposed");
+        for (_, _, ticket) in waiting {
+            ticket.send(Err(ProposeError::NotLeader { leader: None })).unwrap();
+        }
         harness.settle().await;
         assert!(harness.fake.inner().waiting.is_empty(), "the retry must be delayed");
         tokio::time::sleep(crate::caps::TICK_MIN_INTERVAL).await;
         harness.settle().await;
     }
-    assert!(harness.fake.commit());
+    assert!(harness.fake.commit() && harness.fake.commit());
     assert_eq!((harness.fake.policy_defs().version(), harness.fake.bounds()), (PolicyVersion(4), Bounds::default()));
     tokio::time::sleep(crate::caps::TICK_MIN_INTERVAL * 3).await;
     assert!(!harness.fake.commit(), "retries must stop after a success");

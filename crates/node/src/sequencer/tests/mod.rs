@@ -43,6 +43,8 @@ struct Inner {
     waiting: VecDeque<(Term, ShardEntry, oneshot::Sender<Outcome>)>,
     /// The committed entries that have commands and are outside the escrow.
     log: Vec<ShardEntry>,
+    /// The committed changes of the policies.
+    policy_entries: Vec<ShardEntry>,
     allowed_version: watch::Sender<ShardVersion>,
     refuse: bool,
     lease: bool,
@@ -167,6 +169,7 @@ impl FakeShard {
             index: 0,
             waiting: VecDeque::new(),
             log: Vec::new(),
+            policy_entries: Vec::new(),
             allowed_version: watch::Sender::new(ShardVersion::NEWEST),
             refuse: false,
             lease: true,
@@ -192,7 +195,11 @@ impl FakeShard {
         inner.index += 1;
         let index = Index(inner.index);
         let applied = inner.state.apply_log_entry(term, index, &entry, true).unwrap();
-        inner.log.extend(Some(entry).filter(is_batch));
+        if matches!(entry, ShardEntry::Policies { .. }) {
+            inner.policy_entries.push(entry);
+        } else if is_batch(&entry) {
+            inner.log.push(entry);
+        }
         let _ = ticket.send(Ok(applied));
         true
     }

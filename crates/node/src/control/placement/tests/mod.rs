@@ -66,6 +66,7 @@ impl ModelCluster {
             uptime_us: u64::MAX,
             commands_version: COMMANDS_VERSION,
             replicas: held(node.id).filter(|_| is_healthy(node.id)).map(replica).collect(),
+            warnings: self.with_warnings.get(&node.id).map(|_| "its disk is slow".to_owned()).into_iter().collect(),
             warning_details: Vec::from_iter(
                 self.with_warnings
                     .get(&node.id)

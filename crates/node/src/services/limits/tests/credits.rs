@@ -1,9 +1,5 @@
 //! Balances and reasons in answers, and the credits that corrections return.
 
-use quorate_core::{CreditChange, ShardVersion};
-use quorate_proto::v1::keys_server::Keys;
-use quorate_proto::v1::plans_server::Plans;
-
 use super::*;
 
 const POLICY: &str = "[[policy]]

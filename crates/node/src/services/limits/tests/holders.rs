@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_core::ShardVersion;
 use quorate_proto::trailers;
 use quorate_proto::v1::ended::Cause;
 use quorate_proto::v1::give_up_request::Call;

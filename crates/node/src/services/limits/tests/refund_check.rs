@@ -1,7 +1,5 @@
 //! Refunds of checks by their request IDs.
 
-use std::sync::Arc;
-
 use futures::StreamExt as _;
 use quorate_core::{Bounds, ShardVersion, Stamp};
 use quorate_proto::v1::ended::Cause;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use quorate_core::{Bounds, ShardVersion};
+use quorate_core::Bounds;
 use quorate_proto::trailers;
 use quorate_proto::v1::limits_batches_server::LimitsBatches as _;
 use quorate_proto::v1::requests_server::Requests;
