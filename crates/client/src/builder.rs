@@ -334,16 +334,6 @@ impl ClientBuilder {
         ClientBuilder { fake: Fake(Some(Arc::new(nodes))), ..self }
     }
 
-    /// Marks this client as running inside a node, on behalf of that node's callers. Other nodes then admit it even if
-    /// ordinary clients have used up their connection limits.
-    #[doc(hidden)]
-    pub fn identify_as_node(mut self) -> Self {
-        self.grpc.is_node = true;
-        // The node's callers get receipts, and could refund a whole lease with one.
-        self.lease_lifetime = Duration::ZERO;
-        self
-    }
-
     /// Like [`connect`](Self::connect), with a custom transport and random seed. Used by the simulator.
     #[doc(hidden)]
     pub async fn connect_over(self, wire: Arc<dyn Wire>, seed: u64) -> Result<Client, Error> {

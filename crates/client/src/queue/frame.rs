@@ -131,7 +131,7 @@ impl FrameBuilder {
             KeyCommand::Renew(part) => self.packer.renew(position, &part.receipt, &part.charges()),
             KeyCommand::Reserve { spec, ttl } if spec.is_lease => self.packer.lease(position, &limit_refs(spec), *ttl),
             KeyCommand::Reserve { spec, ttl } => {
-                self.packer.reserve_within(position, &limit_refs(spec), *ttl, spec.max_delay.map(to_micros));
+                self.packer.reserve(position, &limit_refs(spec), *ttl, spec.max_delay.map(to_micros));
                 self.packer.supply(spec.options());
             }
             KeyCommand::Adjust { spec, units } => {
@@ -147,7 +147,7 @@ impl FrameBuilder {
             }
             KeyCommand::Reset(spec) => {
                 for limit in &spec.limits {
-                    self.packer.reset_and_report_total(position, limit.policy_id(), limit.key.as_bytes());
+                    self.packer.reset(position, limit.policy_id(), limit.key.as_bytes());
                 }
             }
         }

@@ -9,7 +9,7 @@ use quorate_core::Stamp;
 use quorate_proto::framing::{self, Framed};
 use quorate_proto::v1::checks_client::ChecksClient;
 use quorate_proto::v1::topology_client::TopologyClient;
-use quorate_proto::{CLUSTER, NODE, capabilities, v1};
+use quorate_proto::{CLUSTER, capabilities, v1};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -38,8 +38,6 @@ pub(crate) const MESSAGE_BYTES: usize = 16 << 20;
 /// The transport that connects to nodes over gRPC.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Grpc {
-    /// Whether this client runs inside a node, on behalf of that node's callers.
-    pub(crate) is_node: bool,
     /// Whether frames stay on gRPC even if a node offers the framing.
     pub(crate) grpc_only: bool,
     pub(crate) credentials: Credentials,
@@ -49,9 +47,6 @@ pub(crate) struct Grpc {
 impl Grpc {
     fn request<T>(&self, message: T) -> Result<Request<T>, WireError> {
         let mut request = request(message);
-        if self.is_node {
-            request.metadata_mut().insert(NODE, MetadataValue::from_static("true"));
-        }
         self.credentials.authorize(&mut request)?;
         Ok(request)
     }

@@ -127,7 +127,6 @@ async fn no_lease_is_taken_in_shadow_or_disabled_mode_or_by_a_client_that_opts_o
         ("shadow", Client::builder()),
         ("disabled", Client::builder()),
         ("enforce", Client::builder().lease_lifetime(Duration::ZERO)),
-        ("enforce", Client::builder().identify_as_node()),
     ];
     for (mode, builder) in cases {
         let cluster = FakeCluster::from_toml(&window_with(&format!("limit = 100000\nmode = \"{mode}\""))).unwrap();

@@ -65,7 +65,7 @@ impl CreditChange {
 
     /// Takes back `units` of a lot **in all**, as payment providers report refunds: the largest number received counts. It
     /// takes what the lot has left, and the rest from units that later return to it, so it never causes a debt. If the lot
-    /// has not been added yet, that happens when it is. It needs cluster version 7.
+    /// has not been added yet, that happens when it is.
     pub fn partial_void(key: impl Into<String>, id: impl Into<String>, units: u64) -> Self {
         CreditChange { void_units: Some(units), ..Self::void(key, id) }
     }

@@ -23,7 +23,7 @@ pub struct Override {
     pub limit: Option<u64>,
     /// The length of a window. Under a calendar policy it replaces the calendar.
     pub window: Option<Micros>,
-    /// The start of one window of a calendar policy. It needs cluster version 4.
+    /// The start of one window of a calendar policy.
     pub anchor: Option<Anchor>,
     /// The capacity of a token bucket.
     pub capacity: Option<u64>,

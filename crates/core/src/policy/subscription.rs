@@ -28,7 +28,7 @@ impl From<Stamp> for ChangeTime {
     }
 }
 
-/// An assignment or its removal, with its options. Any option needs cluster version 5.
+/// An assignment or its removal, with its options.
 ///
 /// ```
 /// use quorate_core::{Assignment, ChangeTime, PlanChange};

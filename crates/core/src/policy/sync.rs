@@ -7,7 +7,7 @@ use super::{Anchor, ChangeTime};
 use crate::units::Stamp;
 
 /// The whole state of a key's subscription. It replaces the assignment and the scheduled change together, so a repeat
-/// changes nothing. It needs cluster version 6.
+/// changes nothing.
 ///
 /// ```
 /// use quorate_core::{NextPlan, PlanSync, Stamp};

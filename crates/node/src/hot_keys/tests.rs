@@ -74,10 +74,11 @@ fn listed(summary: &Summary) -> Vec<(u32, String, u64, u64)> {
 fn answers_are_matched_to_the_keys_of_checks_and_reservations() {
     let (hot_keys, mut packer) = (tracker(2), FramePacker::default());
     packer.adjust(0, PolicyId(1), b"adjusted", 1);
-    packer.reserve(1, &[limit(1, b"reserved")], MINUTE);
+    packer.reserve(1, &[limit(1, b"reserved")], MINUTE, None);
     packer.check(4, &[limit(1, b"twice"), limit(1, b"twice"), limit(2, b"denied")], false, None);
     packer.check(2, &[limit(1, b"peeked")], true, None);
-    packer.check_with_limits(3, &[limit(2, b"own")], &[Some(5)], false, None);
+    packer.check(3, &[limit(2, b"own")], false, None);
+    packer.supply([Some(5)].into_iter().map(|limit| quorate_core::LimitOptions { limit, ..Default::default() }));
     let mut answers = [0, 1, 2].map(|place| decided(place, &[answer(1, 0, true)])).to_vec();
     answers.extend([decided(3, &[answer(2, 0, true)]), decided(4, &[answer(1, 0, true), answer(2, 1, false)])]);
     collect(&hot_keys, packer).unwrap().count(&answers);

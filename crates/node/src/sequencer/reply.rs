@@ -47,7 +47,6 @@ pub(crate) struct ReplySlot {
     early_answers: Vec<CommandResult>,
     /// The frame's keys, which are counted together with their answers.
     keys: Option<Box<FrameKeys>>,
-    /// Wrapped so that the slot stays `UnwindSafe`, as released. A panic can only leave a count incomplete.
     timer: Option<DecisionTimer>,
 }
 

@@ -66,7 +66,7 @@ impl Counts {
 
 /// Rewrites the counts of `update` for a client that may use only `scope`. `policies` yields each ID and name.
 ///
-/// A released client divides every limit by `live_clients`, so that is the highest count within the scope.
+/// A client that ignores `policy_clients` divides every limit by `live_clients`, so that is the highest count within the scope.
 pub(super) fn restrict<'a>(
     update: &mut v1::TopologyUpdate,
     scope: &Scope,

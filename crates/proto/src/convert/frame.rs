@@ -151,31 +151,7 @@ impl FramePacker {
         (self.checks, self.ends_with_check) = (self.checks + 1, true);
     }
 
-    /// Like [`check`](Self::check), with the limit that the caller brings, if any, for each element of `limits`.
-    pub fn check_with_limits(
-        &mut self,
-        place: u32,
-        limits: &[LimitRef<'_>],
-        caller_limits: &[Option<u64>],
-        peek: bool,
-        max_delay: Option<Micros>,
-    ) {
-        self.check(place, limits, peek, max_delay);
-        self.supply_limits(caller_limits);
-    }
-
-    fn supply_limits(&mut self, limits: &[Option<u64>]) {
-        self.supply(limits.iter().map(|limit| LimitOptions { limit: *limit, ..LimitOptions::default() }));
-    }
-
-    /// Gives each limit of the check, reservation or adjustment that was added last the window that the caller
-    /// supplies, if any.
-    pub fn supply_windows(&mut self, windows: impl Iterator<Item = Option<Micros>> + Clone) {
-        self.supply(windows.map(|window| LimitOptions { window, ..LimitOptions::default() }));
-    }
-
     /// Adds options to each limit of the check, reservation or adjustment that was added last.
-    #[doc(hidden)]
     #[inline]
     pub fn supply(&mut self, options: impl Iterator<Item = LimitOptions> + Clone) {
         if options.clone().any(|options| !options.is_empty()) {
@@ -219,7 +195,7 @@ impl FramePacker {
         self.frame.requests.push(v1::FrameRequest { place, request: Some(request) });
     }
 
-    /// Marks the last check, a peek, as one whose denial is the answer to a check. Needs cluster version 7.
+    /// Marks the last check, a peek, as one whose denial is the answer to a check.
     #[doc(hidden)]
     pub fn mark_precheck(&mut self) {
         let flags = &mut self.frame.flags[self.checks - 1];
@@ -227,7 +203,7 @@ impl FramePacker {
         *flags |= PRECHECK;
     }
 
-    /// Adds the rollback of a granted check whose request was not admitted. Needs cluster version 7.
+    /// Adds the rollback of a granted check whose request was not admitted.
     pub fn roll_back(&mut self, place: u32, receipt: &Receipt, charges: &[ChargeRef<'_>]) {
         let refund = v1::Refund { receipt: Some(receipt_to_wire(receipt)), charges: charges_to_wire(charges) };
         self.operation(place, Operation::Rollback(refund));
@@ -239,28 +215,11 @@ impl FramePacker {
         self.operation(place, Operation::Refund(refund));
     }
 
-    /// Adds a reservation: a check whose charge can be settled until `ttl` has passed.
-    pub fn reserve(&mut self, place: u32, limits: &[LimitRef<'_>], ttl: Micros) {
-        self.reserve_within(place, limits, ttl, None);
-    }
-
-    /// Like [`reserve`](Self::reserve), with the longest delay that a leaky bucket may impose.
-    #[doc(hidden)]
-    pub fn reserve_within(&mut self, place: u32, limits: &[LimitRef<'_>], ttl: Micros, max_delay: Option<Micros>) {
+    /// Adds a reservation: a check whose charge can be settled until `ttl` has passed. A leaky bucket may impose at most
+    /// `max_delay`.
+    pub fn reserve(&mut self, place: u32, limits: &[LimitRef<'_>], ttl: Micros, max_delay: Option<Micros>) {
         let max_delay_us = encode_duration(max_delay);
         self.operation(place, Operation::Reserve(v1::Reserve { max_delay_us, ..reserve_to_wire(limits, ttl) }));
-    }
-
-    /// Like [`reserve`](Self::reserve), with the limit that the caller brings, if any, for each element of `limits`.
-    pub fn reserve_with_limits(
-        &mut self,
-        place: u32,
-        limits: &[LimitRef<'_>],
-        caller_limits: &[Option<u64>],
-        ttl: Micros,
-    ) {
-        self.reserve(place, limits, ttl);
-        self.supply_limits(caller_limits);
     }
 
     /// Adds a reservation that the client will spend as a lease. The shard refuses it for a key with an override.
@@ -301,22 +260,8 @@ impl FramePacker {
         self.operation(place, Operation::Settle(settle));
     }
 
-    /// Adds a reset, which discards the key's state under the policy.
+    /// Adds a reset, which discards the key's state under the policy, and reports what that held.
     pub fn reset(&mut self, place: u32, policy: PolicyId, key: &[u8]) {
-        let reset =
-            v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key), report: false, report_total: false };
-        self.operation(place, Operation::Reset(reset));
-    }
-
-    /// Like [`reset`](Self::reset), but from cluster version 3 on the answer says whether the key had state.
-    pub fn reset_and_report(&mut self, place: u32, policy: PolicyId, key: &[u8]) {
-        let reset = v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key), report: true, report_total: false };
-        self.operation(place, Operation::Reset(reset));
-    }
-
-    /// Like [`reset_and_report`](Self::reset_and_report), but from cluster version 5 on it is a
-    /// [`Clear`](quorate_core::ShardCommand::Clear).
-    pub fn reset_and_report_total(&mut self, place: u32, policy: PolicyId, key: &[u8]) {
         let reset = v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key), report: true, report_total: true };
         self.operation(place, Operation::Reset(reset));
     }
@@ -331,7 +276,8 @@ impl FramePacker {
         self.operation(place, Operation::CloseSession(v1::CloseSession { session: session.0 }));
     }
 
-    fn operation(&mut self, place: u32, operation: Operation) {
+    /// Adds any operation.
+    pub fn operation(&mut self, place: u32, operation: Operation) {
         self.frame.operations.push(v1::Operation { place, operation: Some(operation) });
         self.ends_with_check = false;
     }

@@ -38,12 +38,25 @@ fn mixed() -> v1::Frame {
     frame(|packer| {
         packer.adjust(7, PolicyId(7), b"k", -3);
         packer.check(0, &limits(&[1]), false, None);
-        packer.check_with_limits(1, &limits(&[2, 3]), &[None, Some(0)], true, None);
-        packer.check_with_limits(2, &limits(&[1]), &[None], false, None);
-        packer.reserve_with_limits(3, &limits(&[4]), &[Some(8)], TTL);
+        packer.check(1, &limits(&[2, 3]), true, None);
+        packer.supply(
+            [None, Some(0)].into_iter().map(|limit| quorate_core::LimitOptions { limit, ..Default::default() }),
+        );
+        packer.check(2, &limits(&[1]), false, None);
+        packer.supply([None].into_iter().map(|limit| quorate_core::LimitOptions { limit, ..Default::default() }));
+        packer.reserve(3, &limits(&[4]), TTL, None);
+        packer.supply([Some(8)].into_iter().map(|limit| quorate_core::LimitOptions { limit, ..Default::default() }));
         packer.lease(4, &limits(&[5]), TTL);
         packer.renew(5, &receipt(), &[ChargeRef { policy: PolicyId(6), key: b"k", cost: Cost::ONE, mark: None }]);
-        packer.reset_and_report(6, PolicyId(1), b"k");
+        packer.operation(
+            6,
+            v1::operation::Operation::Reset(v1::Reset {
+                policy: 1,
+                key: b"k".to_vec().into(),
+                report: true,
+                report_total: false,
+            }),
+        );
     })
 }
 
@@ -100,9 +113,15 @@ fn descriptions_name_each_kind_and_the_policies_in_the_order_of_hashing() {
 /// An older node ignores unknown fields, but rejects flags above 1 and unknown kinds of operations.
 #[test]
 fn callers_limit_travels_only_where_a_released_node_rejects_it() {
-    let valid = frame(|packer| packer.check_with_limits(0, &limits(&[1]), &[Some(5)], false, None));
+    let valid = frame(|packer| {
+        packer.check(0, &limits(&[1]), false, None);
+        packer.supply([Some(5)].into_iter().map(|limit| quorate_core::LimitOptions { limit, ..Default::default() }));
+    });
     assert_eq!((&valid.flags[..], &valid.caller_limits[..]), (&[2][..], &[6][..]));
-    let mut reserve = frame(|packer| packer.reserve_with_limits(0, &limits(&[1]), &[Some(5)], TTL));
+    let mut reserve = frame(|packer| {
+        packer.reserve(0, &limits(&[1]), TTL, None);
+        packer.supply([Some(5)].into_iter().map(|limit| quorate_core::LimitOptions { limit, ..Default::default() }));
+    });
     let Some(Wire::ReserveWithLimits(inner)) = reserve.operations[0].operation.take() else { panic!("{reserve:?}") };
     reserve.operations[0].operation = Some(Wire::Reserve(inner));
     for (frame, field) in [
@@ -123,12 +142,12 @@ fn windows_reach_only_the_command_that_they_follow() {
     let limit = |policy| LimitRef { policy: PolicyId(policy), key: b"k", cost: Cost::ONE };
     packer.check(0, &[limit(1)], false, None);
     packer.check(1, &[limit(2), limit(3)], true, None);
-    packer.supply_windows([None, second].into_iter());
+    packer.supply([None, second].into_iter().map(|window| quorate_core::LimitOptions { window, ..Default::default() }));
     packer.check(2, &[limit(1)], false, None);
-    packer.reserve(3, &[limit(4)], TTL);
-    packer.supply_windows([second].into_iter());
+    packer.reserve(3, &[limit(4)], TTL, None);
+    packer.supply([second].into_iter().map(|window| quorate_core::LimitOptions { window, ..Default::default() }));
     packer.adjust(4, PolicyId(7), b"k", 3);
-    packer.supply_windows([second].into_iter());
+    packer.supply([second].into_iter().map(|window| quorate_core::LimitOptions { window, ..Default::default() }));
     let supplied = |check, windows: Vec<_>, ttl: Option<Micros>| {
         let options = Vec::from_iter(windows.into_iter().map(|window| LimitOptions { window, ..Default::default() }));
         ShardCommand::from_check(check, ttl.map_or(CheckKind::Check, CheckKind::Reserve), &options)

@@ -96,7 +96,7 @@ fn pack_one(packer: &mut FramePacker, place: u32, command: &TestCommand) -> Shar
         }
         TestCommand::Reserve(limits, ttl) => {
             let refs: Vec<_> = limits.iter().map(limit_ref).collect();
-            packer.reserve(place, &refs, Micros(*ttl));
+            packer.reserve(place, &refs, Micros(*ttl), None);
             let limits = limits.iter().map(core_limit).collect();
             ShardCommand::reserve(Check { limits, ..Check::default() }, Micros(*ttl))
         }
@@ -113,7 +113,15 @@ fn pack_one(packer: &mut FramePacker, place: u32, command: &TestCommand) -> Shar
             }
         }
         TestCommand::Reset(policy, key) => {
-            packer.reset(place, PolicyId(*policy), key);
+            packer.operation(
+                place,
+                v1::operation::Operation::Reset(v1::Reset {
+                    policy: *policy,
+                    key: key.to_vec().into(),
+                    report: false,
+                    report_total: false,
+                }),
+            );
             ShardCommand::Reset { policy: PolicyId(*policy), key: fingerprint(PolicyId(*policy), key) }
         }
     }

@@ -66,12 +66,22 @@ impl Texts {
                     let settled: Vec<_> = charges.iter().map(charge).zip(actual.iter().copied()).collect();
                     packer.settle(*place, &receipt_at(receipt, *at), *ttl, &settled);
                 }
-                ShardCommand::Reset { policy, key } => packer.reset(*place, *policy, text(*key)),
+                ShardCommand::Reset { policy, key } => packer.operation(
+                    *place,
+                    v1::operation::Operation::Reset(v1::Reset {
+                        policy: policy.0,
+                        key: text(*key).to_vec().into(),
+                        report: false,
+                        report_total: false,
+                    }),
+                ),
                 ShardCommand::OpenSession => packer.open_session(*place),
                 ShardCommand::CloseSession(session) => packer.close_session(*place, *session),
                 ShardCommand::Adjust { policy, key, units, window } => {
                     packer.adjust(*place, *policy, text(*key), *units);
-                    packer.supply_windows([*window].into_iter());
+                    packer.supply(
+                        [*window].into_iter().map(|window| quorate_core::LimitOptions { window, ..Default::default() }),
+                    );
                 }
                 ShardCommand::Renew { receipt, charges } => {
                     packer.renew(
@@ -80,13 +90,21 @@ impl Texts {
                         &charges.iter().map(charge).collect::<Vec<_>>(),
                     );
                 }
-                ShardCommand::ResetAndCount { policy, key } => packer.reset_and_report(*place, *policy, text(*key)),
-                ShardCommand::Clear { policy, key, .. } => packer.reset_and_report_total(*place, *policy, text(*key)),
+                ShardCommand::ResetAndCount { policy, key } => packer.operation(
+                    *place,
+                    v1::operation::Operation::Reset(v1::Reset {
+                        policy: policy.0,
+                        key: text(*key).to_vec().into(),
+                        report: true,
+                        report_total: false,
+                    }),
+                ),
+                ShardCommand::Clear { policy, key, .. } => packer.reset(*place, *policy, text(*key)),
                 ShardCommand::GeneralCheck { check, kind, options, .. } => {
                     let limits: Vec<_> = check.limits.iter().map(limit).collect();
                     match *kind {
                         CheckKind::Check => packer.check(*place, &limits, check.peek, check.max_delay),
-                        CheckKind::Reserve(ttl) => packer.reserve_within(*place, &limits, ttl, check.max_delay),
+                        CheckKind::Reserve(ttl) => packer.reserve(*place, &limits, ttl, check.max_delay),
                         CheckKind::Lease(ttl) => packer.lease(*place, &limits, ttl),
                     }
                     packer.supply(options.iter().copied());
@@ -170,24 +188,34 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     checks.check(2, &[limit(3, "", Cost::MAX)], false, None);
     let mut others = FramePacker::default();
     others.refund(0, &receipt, &[charge]);
-    others.reserve(1, &[limit(1, "alice", Cost::ONE)], Micros(1_000_000));
+    others.reserve(1, &[limit(1, "alice", Cost::ONE)], Micros(1_000_000), None);
     others.settle(2, &receipt, Micros(1_000_000), &[(charge, Cost::ZERO)]);
     others.reset(3, PolicyId(1), b"alice");
     let (mut operations, alice) = (FramePacker::default(), [limit(1, "alice", Cost::ONE)]);
     operations.check(0, &alice, false, None);
-    operations.check_with_limits(1, &alice, &[Some(9)], false, None);
-    operations.reserve_with_limits(2, &alice, &[Some(0)], Micros(1_000_000));
+    operations.check(1, &alice, false, None);
+    operations.supply([Some(9)].into_iter().map(|limit| quorate_core::LimitOptions { limit, ..Default::default() }));
+    operations.reserve(2, &alice, Micros(1_000_000), None);
+    operations.supply([Some(0)].into_iter().map(|limit| quorate_core::LimitOptions { limit, ..Default::default() }));
     operations.lease(3, &alice, Micros(1_000_000));
     operations.adjust(4, PolicyId(1), b"alice", -3);
     operations.renew(5, &receipt, &[ChargeRef { mark: None, ..charge }]);
-    operations.reset_and_report(6, PolicyId(1), b"alice");
+    operations.operation(
+        6,
+        v1::operation::Operation::Reset(v1::Reset {
+            policy: 1,
+            key: b"alice".to_vec().into(),
+            report: true,
+            report_total: false,
+        }),
+    );
     let mut clear = FramePacker::default();
-    clear.reset_and_report_total(0, PolicyId(1), b"alice");
+    clear.reset(0, PolicyId(1), b"alice");
     let mut floors = FramePacker::default();
     let floor = LimitOptions { floor: Floor::from_parts(8, 300_000), ..LimitOptions::default() };
     floors.check(0, &alice, false, None);
     floors.supply([LimitOptions { window: Some(Micros(1_000_000)), ..floor }].into_iter());
-    floors.reserve(1, &alice, Micros(1_000_000));
+    floors.reserve(1, &alice, Micros(1_000_000), None);
     floors.supply([LimitOptions { is_fixed: true, ..floor }].into_iter());
     floors.block(2, PolicyId(1), b"alice", Micros(1_000_000));
     let mut requests = FramePacker::default();

@@ -16,7 +16,7 @@ impl ServiceCall {
         check_key(&key)?;
         let policy = self.validated(|state| Ok(policy_named(state, &name)?.id)).await?;
         let mut packer = FramePacker::default();
-        packer.reset_and_report_total(0, policy, key.as_bytes());
+        packer.reset(0, policy, key.as_bytes());
         // A second attempt would find no state, whether or not the key had any.
         let result = self.send(self.hash_of(&key), Outgoing::new(self.frame(packer), RetrySafety::AtMostOnce)).await;
         let cleared = result.as_ref().ok().and_then(|reset| reset.answer.cleared());

@@ -23,7 +23,7 @@ pub fn pack_check(
     }));
     let mut packer = FramePacker::default();
     match ttl {
-        Some(ttl) if !peek => packer.reserve_within(0, &refs, ttl, max_delay),
+        Some(ttl) if !peek => packer.reserve(0, &refs, ttl, max_delay),
         _ => packer.check(0, &refs, peek, max_delay),
     }
     packer.supply(limits.iter().map(|(_, limit, _)| limit.options()));
