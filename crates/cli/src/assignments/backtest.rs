@@ -5,6 +5,7 @@ use encoding_rs::Encoding;
 use super::Layout;
 use super::filter::Condition;
 use crate::input::date_order::DateOrder;
+use crate::input::lines::parse_encoding;
 
 const HEADING: &str = "Options for --assignments";
 
@@ -16,6 +17,9 @@ pub(crate) struct BacktestLayout {
     /// Column that holds the plan [default: plan]
     #[arg(long, value_name = "COLUMN", requires = "assignments", help_heading = HEADING)]
     assignments_plan: Option<String>,
+    /// Encoding of the file if it has no byte-order mark, such as windows-1252 [default: utf-8]
+    #[arg(long, value_name = "NAME", value_parser = parse_encoding, requires = "assignments", help_heading = HEADING)]
+    assignments_encoding: Option<&'static Encoding>,
     /// Column that holds the original billing anchor [default: anchor, billing_anchor or billing_cycle_anchor]
     #[arg(long, value_name = "COLUMN", requires = "assignments", help_heading = HEADING)]
     anchor: Option<String>,
@@ -31,12 +35,7 @@ pub(crate) struct BacktestLayout {
 }
 
 impl BacktestLayout {
-    pub(crate) fn into_layout(
-        self,
-        conditions: Vec<Condition>,
-        date_order: Option<DateOrder>,
-        encoding: Option<&'static Encoding>,
-    ) -> Layout {
+    pub(crate) fn into_layout(self, conditions: Vec<Condition>, date_order: Option<DateOrder>) -> Layout {
         Layout {
             key: self.assignments_key,
             plan: self.assignments_plan,
@@ -48,7 +47,7 @@ impl BacktestLayout {
             trim_keys: self.trim_keys,
             date_order,
             time_unit: None,
-            encoding,
+            encoding: self.assignments_encoding,
         }
     }
 }

@@ -55,9 +55,9 @@ fn find_anchor(unused: &[&Sampled], out: &mut Collector<'_>) -> Result<Option<St
     let list = |fields: &[&Sampled]| listed(fields.iter().map(|field| &*field.name));
     let mut similar = unused.to_vec();
     similar.retain(|field| is_named_like_anchor(field));
-    let mut known = similar.clone();
-    known.retain(|field| ANCHOR_NAMES.iter().any(|name| names::is(&field.name, name)));
-    if let [only] = known[..] {
+    if let [only] = similar[..]
+        && ANCHOR_NAMES.iter().any(|name| names::is(&only.name, name))
+    {
         return Ok(Some(only.name.clone()));
     }
     if !similar.is_empty() {

@@ -27,7 +27,7 @@ pub(crate) enum FileError {
 pub(super) enum RowError {
     #[error("the line is too long")]
     TooLong,
-    #[error("{INVALID_BYTES}")]
+    #[error("{INVALID_BYTES} (in `backtest`: --assignments-encoding)")]
     InvalidBytes,
     #[error("{OPEN_QUOTE}")]
     OpenQuote,

@@ -204,11 +204,15 @@ fn flags_decide_whether_a_row_schedules_a_change() {
 
 #[test]
 fn anchor_is_read_from_a_column_with_a_known_name() {
-    for columns in ["anchor,billing_anchor", "billing_cycle_anchor,old_anchor", "Billing Anchor (UTC),next_anchor"] {
+    for columns in ["anchor,billing_anchor", "billing_cycle_anchor,created", "Billing Anchor (UTC),created"] {
         let file = read_with(format!("key,plan,{columns}\na,pro,2026-03-15,2026-04-01"), &Layout::default()).unwrap();
         assert_eq!((described(&file), file.warnings.len()), (vec!["a/pro/2026-03-15T00:00:00".to_owned()], 0));
     }
-    assert!(error("key,plan,billing_anchor,billing_cycle_anchor\na,pro,,").contains("--anchor"));
+    for columns in
+        ["billing_anchor,billing_cycle_anchor", "billing_cycle_anchor,new_anchor", "old_anchor,Billing Anchor"]
+    {
+        assert!(error(&format!("key,plan,{columns}\na,pro,,")).contains("--anchor"), "{columns}");
+    }
 }
 
 #[test]

@@ -94,8 +94,7 @@ pub(crate) struct BacktestArgs {
     /// Also write an HTML page with charts, the keys most affected, and suggested limits
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
-    /// Encoding of the logs, the trace and the assignments if they have no byte-order mark, such as windows-1252
-    /// [default: utf-8]
+    /// Encoding of the logs or the trace if they have no byte-order mark, such as windows-1252 [default: utf-8]
     #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
     encoding: Option<&'static Encoding>,
     /// Field that holds the key, such as ip; if repeated, the values are joined by |
@@ -166,7 +165,7 @@ pub(crate) fn run(global: &Global, args: BacktestArgs) -> Outcome {
         layout,
         ..
     } = args;
-    let assignments = assignments.map(|path| (path, layout.into_layout(row_conditions, date_order, encoding)));
+    let assignments = assignments.map(|path| (path, layout.into_layout(row_conditions, date_order)));
     let selection = Box::new(Selection {
         key,
         time,

@@ -125,6 +125,19 @@ fn json_lines_and_spreadsheet_exports_give_the_same_requests() {
 }
 
 #[test]
+fn log_and_assignments_have_encodings_of_their_own() {
+    let policies = "[[policy]]\nname = 'p'\nalgorithm = 'fixed_window'\nlimit = 1\nwindow = '1d'\n[[plan]]\nname = 'pro'\nlimits.p.limit = 2";
+    let log = "time,user\n2026-03-02 12:00:00,José\n2026-03-02 12:00:01,José\n";
+    let folder = Folder::new(policies).with("log", log).with("a.csv", b"key,plan\nJos\xe9,pro\n");
+    let arguments = "--log log --key user --assignments a.csv -o json";
+    let Output { code, err, .. } = folder.run(arguments);
+    assert!(code != 0 && err.contains("--assignments-encoding"), "{err}");
+    let Output { out, err, .. } = folder.run(&format!("{arguments} --assignments-encoding windows-1252"));
+    let summary: serde_json::Value = serde_json::from_str(&out).expect(&err);
+    assert_eq!(["granted", "denied"].map(|count| &summary["policies"][0][count]), [2, 0], "{out}");
+}
+
+#[test]
 fn invalid_bytes_matter_only_where_they_are_used() {
     let line = |path: &[u8], agent: &[u8]| {
         [b"192.0.2.1 - - [02/Mar/2026:12:00:00 +0000] \"GET ", path, b" HTTP/1.1\" 200 5 \"-\" \"", agent, b"\"\n"]
@@ -132,9 +145,14 @@ fn invalid_bytes_matter_only_where_they_are_used() {
     };
     let log = [line(b"/a", b"caf\xe9"), line(b"/\xff", b"-"), line("/\u{fffd}".as_bytes(), b"-")].concat();
     assert_eq!(requests(&log, "--key ip").len(), 3);
-    assert_eq!(requests(&log, "--key path"), ["0 /a 1", "0 /\u{fffd} 1"]);
+    assert_eq!(requests(&log, "--key path --encoding utf-8"), ["0 /a 1", "0 /\u{fffd} 1"]);
     let policy = "[[policy]]\nname = 'p'\nalgorithm = 'fixed_window'\nlimit = 1\nwindow = '1s'";
-    let Output { out, .. } = Folder::new(policy).with("log", log).run("--log log --key path");
+    for arguments in ["--log log --key path", "--log log --key ip --where path!=/café"] {
+        let Output { code, err, .. } = Folder::new(policy).with("log", &log).run(arguments);
+        assert!(code != 0 && err.starts_with("quorate: log:2: ") && err.contains("--encoding utf-8"), "{err}");
+    }
+    assert_eq!(requests(&log, "--key ip --where path!=/a").len(), 2);
+    let Output { out, .. } = Folder::new(policy).with("log", log).run("--log log --key path --encoding utf-8");
     assert!(out.contains("key has invalid bytes") && out.contains("log:2"), "{out}");
 
     let table = b"time,id,name\n2026-03-02 12:00:00,7,J\xfc \x80\n";

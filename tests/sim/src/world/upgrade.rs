@@ -7,8 +7,8 @@ use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
 use super::{PHASE_TIMEOUT_US, World};
+use crate::cluster::machine::NodeMachine;
 use crate::common::coverage::Fault;
-use crate::common::layout::MachineId;
 use crate::schedule::action::Action;
 
 impl World {
@@ -17,19 +17,22 @@ impl World {
         if self.release >= SERVING_VERSION {
             return Ok(());
         }
-        let nodes = self.plan.nodes;
-        let is_up = |world: &World| (0..nodes).all(|machine_id| world.shared.nodes.get(machine_id).is_some());
+        let is_up = |world: &World| world.node_machines().into_iter().all(|id| world.shared.nodes.get(id).is_some());
         let is_raised =
             |world: &World| world.control_state().is_some_and(|state| state.cluster_version >= SERVING_VERSION);
-        // The raise ignores a node that is down, so the kills of the bootstrap must be over.
         if !self.run_until(PHASE_TIMEOUT_US, |world| world.actions.is_empty() && is_up(world)) {
             return Err("a node did not start before the upgrade");
         }
-        let mut order: Vec<MachineId> = (0..nodes).collect();
+        let mut order = self.node_machines();
         order.shuffle(&mut self.random);
+        let boots = Vec::from_iter(self.machines.iter().map(NodeMachine::boots));
+        let old_node_stayed_up = |world: &World| {
+            let mut machines = world.machines.iter().zip(&boots);
+            machines.any(|(it, boots)| it.release < SERVING_VERSION && it.is_up() && it.boots() == *boots)
+        };
         for machine_id in order {
             let pause = self.random.random_range(500_000..2_000_000);
-            if self.run_until(pause, is_raised) {
+            if self.run_until(pause, is_raised) && old_node_stayed_up(self) {
                 return Err("the version was raised while a node that lacks it was running");
             }
             self.machines[machine_id].stop(false);
@@ -38,7 +41,7 @@ impl World {
         }
         self.machines.iter_mut().for_each(|machine| machine.release = SERVING_VERSION);
         for _ in 0..self.random.random_range(0..4) {
-            let (at, victim) = (self.random.random_range(0..1_500_000), self.random.random_range(0..nodes));
+            let (at, victim) = (self.random.random_range(0..1_500_000), self.random.random_range(0..self.plan.nodes));
             let down = self.random.random_range(50_000..1_500_000);
             let power = self.random.random() && self.plan.sync == settings::Sync::Always;
             self.schedule(at, Action::Kill(vec![victim], down, power));

@@ -24,6 +24,10 @@ pub(crate) struct Condition {
 }
 
 impl Condition {
+    pub(super) fn is_ascii(&self) -> bool {
+        self.patterns.iter().all(|pattern| pattern.is_ascii())
+    }
+
     /// Parses `FIELD=A,B` or `FIELD!=A,B`.
     pub(crate) fn parse(text: &str) -> Result<Condition, ArgumentError> {
         let (name, patterns) = text.split_once('=').unwrap_or_default();

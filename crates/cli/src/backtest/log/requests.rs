@@ -17,7 +17,7 @@ use crate::backtest::progress::Progress;
 use crate::backtest::sort::{Record, Sorter};
 use crate::input::date_order::{DateOrder, Dates};
 use crate::input::epoch::{Number, TimeUnit};
-use crate::input::lines::Line;
+use crate::input::lines::{INVALID_BYTES, Line};
 use crate::input::names::{self, Sampled, quoted};
 use crate::input::time::{self, TimeError};
 
@@ -195,11 +195,24 @@ impl<'a> Requests<'a> {
         self.skipped.add(reason, self.file, line, text);
     }
 
+    /// Fails at a `line` with invalid bytes unless the user has named the encoding. In a log of another encoding, skipping
+    /// such lines would leave out whole keys.
+    fn ensure_encoding_is_named(&self, line: u64) -> Result<(), RunError> {
+        let problem =
+            || self.error_at(line, format!("{INVALID_BYTES}; with --encoding utf-8, stray bytes do not stop the run"));
+        self.selection.encoding.map(drop).ok_or_else(problem)
+    }
+
     /// Adds the request that `values` describe, or counts the line as skipped or left out.
     pub(super) fn add(&mut self, source: &Line) -> Result<(), RunError> {
         let line = source.number;
         self.progress.step(|_| (self.position)());
-        if !self.filter.admits(&self.values[self.selection.conditions_place()..]) {
+        let compared = &self.values[self.selection.conditions_place()..];
+        // Invalid bytes cannot change whether a value matches a pattern in ASCII.
+        if !self.selection.conditions.iter().all(Condition::is_ascii) && source.has_invalid_bytes_in(compared) {
+            self.ensure_encoding_is_named(line)?;
+        }
+        if !self.filter.admits(compared) {
             self.learn_from_time(line);
             return Ok(());
         }
@@ -207,6 +220,7 @@ impl<'a> Requests<'a> {
         // Different invalid bytes would become the same key.
         let key = &self.values[..self.selection.key.len()];
         if source.has_invalid_bytes_in(key) {
+            self.ensure_encoding_is_named(line)?;
             self.skipped.add(Reason::InvalidBytes, self.file, line, &key.join("|"));
             self.learn_from_time(line);
             return Ok(());

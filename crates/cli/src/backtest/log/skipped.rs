@@ -37,7 +37,7 @@ impl Reason {
             Reason::ExtraCells => "more cells than the header row".into(),
             Reason::NoKey => "no key".into(),
             Reason::LongKey => format!("key longer than {} bytes", count(KEY_BYTES as u64)),
-            Reason::InvalidBytes => "key has invalid bytes, or the log needs --encoding".into(),
+            Reason::InvalidBytes => "key has invalid bytes".into(),
             Reason::NoTime => "no time".into(),
             Reason::InvalidTime => "invalid time".into(),
             Reason::NoCost => "no cost".into(),

@@ -6,6 +6,7 @@ mod rotation;
 mod startup;
 
 use std::net::Ipv4Addr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use prost::Message as _;
@@ -74,8 +75,9 @@ async fn connect(endpoint: &str, tls: Option<&Tls>) -> RawH2Client {
 /// Makes a unary check, and returns its status code and message.
 async fn unary_check(connection: &mut RawH2Client, key: u32) -> Result<(u32, String), h2::Error> {
     let limits = vec![v1::CallerLimit { policy: UNARY.to_owned(), key: key.to_string(), ..Default::default() }];
+    static CHECKS_MADE: AtomicU64 = AtomicU64::new(0);
     // The ID lets the node resend the check if it replaces a link meanwhile.
-    let id = v1::RequestId { id: rand::random::<u64>().to_string(), ..Default::default() };
+    let id = v1::RequestId { id: CHECKS_MADE.fetch_add(1, Ordering::Relaxed).to_string(), ..Default::default() };
     let request =
         v1::CheckWithId { request: Some(id), call: Some(v1::LimitsCheckRequest { limits, ..Default::default() }) };
     connection.ask("Requests/Check", &[], raw_h2::message(false, &request.encode_to_vec())).await
