@@ -35,7 +35,7 @@ fn files_are_read_as_spreadsheets_and_programs_save_them() {
         &tabs.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>(),
         "key, plan, anchor\n müller, \"pro\", 2026-03-15\n007, free\n".as_bytes(),
         " key | plan | Anchor (UTC)\n---+---+---\n müller | pro | 15.3.2026\n 007 | free |\n(2 rows)".as_bytes(),
-        "key,plan,billing_cycle_anchor,anchor_note\nmüller,pro,3/15/26,x\n007,free,NULL,\n".as_bytes(),
+        "key,plan,billing_cycle_anchor,note\nmüller,pro,3/15/26,x\n007,free,NULL,\n".as_bytes(),
         "key,plan,anchor,address\nmüller,pro,20260315,\"\"\"M\"\"\n\nRoad 1, 2, a, b\"\n007,free\n".as_bytes(),
         lines.as_bytes(),
         array.as_bytes(),
