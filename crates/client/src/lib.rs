@@ -153,7 +153,7 @@ pub mod address;
 pub mod admin;
 mod backoff;
 mod builder;
-mod calls;
+pub mod calls;
 mod caps;
 mod client;
 mod dispatch;
@@ -177,46 +177,58 @@ mod transport;
 mod types;
 
 pub use builder::ClientBuilder;
-pub use calls::acquire::Acquire;
-pub use calls::adjust::Adjust;
-pub use calls::block::Block;
-pub use calls::check::Check;
-pub use calls::check_many::CheckMany;
-pub use calls::operations::{Refund, Reset, ResetOutcome};
-pub use calls::permit::{Permit, Release, Renew, TakePermit};
-pub use calls::reservation::{Reservation, Reserve};
-pub use calls::settle::Settle;
+pub use calls::permit::Permit;
+pub use calls::reservation::Reservation;
 pub use client::Client;
 pub use error::{Error, ErrorKind};
 #[doc(hidden)]
 pub use local::denied_keys::DeniedKeys;
 pub use local::fallback::Fallback;
-pub use local::in_flight::{InFlightGuard, InFlightLimit};
-pub use quorate_tls::{Error as TlsError, Role, Tls};
-pub use transport::token::Token;
 #[doc(hidden)]
 pub use transport::wire;
-pub use types::charge::Charge;
-pub use types::check_spec::{CheckSpec, Limit, limit};
-pub use types::decision::{DecidedBy, Decision, LimitDecision};
-pub use types::request::{EndCause, Ended, RequestId};
-pub use types::results::{Adjusted, Handle, Settled};
-pub use types::topology::{NodeInfo, ShardInfo, Topology};
+pub use types::check_spec::{Limit, limit};
+pub use types::decision::Decision;
+pub use types::request::RequestId;
 
-// The types in the signatures of calls, decisions and the topology.
-pub use quorate_core::{Amounts, DenialReason, Epoch, Floor, Index, NodeId, Position, Receipt, ShardId, Stamp, Term};
+// The further types of the signatures. Each glob takes one line on the front page.
+#[doc(no_inline)]
+pub use self::{calls::*, cluster::*, plans::*, policy::*, results::*};
 
-// The definition of a policy, its settings and their units.
-pub use quorate_core::{
-    AlgorithmDef, Calendar, Cost, FieldProblem, Micros, Mode, OnFull, OnUnavailable, Period, PlanLimit, PolicyDef,
-    PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Portion, Rate, SettingValue, UnitsError,
-};
+/// The credentials for a cluster, and its nodes and shards as [`Client::topology`] reports them.
+pub mod cluster {
+    pub use quorate_core::{Epoch, NodeId, ShardId};
+    pub use quorate_tls::{Error as TlsError, Role, Tls};
 
-// The plan, subscription and overrides of a key.
-pub use quorate_core::{
-    Anchor, Assignment, ChangeTime, InvalidRevision, NextPlan, Override, PlanChange, PlanSync, Revision,
-    ScheduledChange, Subscription,
-};
+    pub use crate::transport::token::Token;
+    pub use crate::types::topology::{NodeInfo, ShardInfo, Topology};
+}
+
+/// The plan, subscription and overrides of a key, which [`Admin`](admin::Admin) reads and changes.
+pub mod plans {
+    pub use quorate_core::{
+        Anchor, Assignment, ChangeTime, InvalidRevision, NextPlan, Override, PlanChange, PlanSync, Revision,
+        ScheduledChange, Subscription,
+    };
+}
+
+/// The definitions of policies: [`PolicyDef`], its settings and their units.
+pub mod policy {
+    pub use quorate_core::{
+        AlgorithmDef, Calendar, Cost, FieldProblem, Micros, Mode, OnFull, OnUnavailable, Period, PlanLimit, PolicyDef,
+        PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Portion, Rate, SettingValue, UnitsError,
+    };
+}
+
+/// The details of a [`Decision`], and the results of the calls that correct one.
+pub mod results {
+    pub use quorate_core::{DenialReason, Index, Position, Receipt, Stamp, Term};
+
+    pub use crate::calls::operations::ResetOutcome;
+    pub use crate::types::charge::Charge;
+    pub use crate::types::decision::{DecidedBy, LimitDecision};
+    pub use crate::types::request::{EndCause, Ended};
+    pub use crate::types::results::{Adjusted, Handle, Settled};
+}
 
 /// Compiles the examples in the README as doctests.
 #[cfg(doctest)]

@@ -30,7 +30,7 @@ pub const ADJUSTMENT_RANGE: &str = "an adjustment must be -10^12 to 10^12 units"
 /// An adjustment would take a sliding log beyond what it retains.
 pub const LOG_OVERFLOW: &str =
     "the adjustment would take the sliding_log above 200000 units; adjust by less, or use a sliding_counter";
-/// An override fails [`Override::validate`](crate::Override::validate) under the installed policy.
+/// An override is invalid under the installed policy.
 pub const OVERRIDE: &str =
     "the override does not suit the policy; set only numbers that its algorithm has, within the bounds of a policy";
 /// The shard has [`caps::OVERRIDES`](crate::caps::OVERRIDES) overrides.

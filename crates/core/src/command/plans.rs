@@ -175,7 +175,7 @@ impl Answer {
     }
 }
 
-/// Removes all that a shard holds under a key's text. [`Shard::erasure`](crate::Shard::erasure) lists that.
+/// Removes all that a shard holds under a key's text. [`Billing::erasure`](crate::Billing::erasure) lists that.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Erase {
     /// Has the key and the patterns.

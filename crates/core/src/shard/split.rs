@@ -182,7 +182,7 @@ impl Inspection<'_> {
     }
 
     /// Returns whether the sweep has yet to drop keys that a split has given to another shard. They count in
-    /// [`usage`](Self::usage).
+    /// [`usage`](Shard::usage).
     pub fn has_foreign_keys(self) -> bool {
         self.shard.keys.sweep.has_foreign_keys
             || self.shard.keys.sweep.has_foreign_resets

@@ -8,7 +8,7 @@ use crate::{caps, memory};
 /// that many files. First raises the process's limit on open files as far as it is allowed to.
 ///
 /// # Errors
-/// Fails if the limit on open files is too low even for [`caps::CONNECTIONS_MIN`] connections. The message says how to
+/// Fails if the limit on open files is too low even for `caps::CONNECTIONS_MIN` connections. The message says how to
 /// raise it.
 pub fn connection_limit(settings: &Settings) -> Result<usize, String> {
     let (files, log_files, asked) =

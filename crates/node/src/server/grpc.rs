@@ -32,7 +32,7 @@ use crate::caps;
 use crate::tls::NodeTls;
 
 /// Serves `routes` on `listener`, with at most `connection_limit` client connections, until `stop` resolves. It then
-/// accepts no new calls, and waits up to [`caps::STOP_GRACE`] for calls in flight. Streams that clients keep open do
+/// accepts no new calls, and waits up to `caps::STOP_GRACE` for calls in flight. Streams that clients keep open do
 /// not delay it any longer.
 ///
 /// It serves plaintext, and authenticates nobody. [`Node::serve`](crate::node::Node::serve) adds TLS and roles.

@@ -50,7 +50,7 @@ const TLS_FILES: [&str; 3] = ["tls.ca", "tls.cert", "tls.key"];
 ///
 /// # Errors
 /// Returns every unknown name and invalid value, each with its source. TLS, HTTP and forming settings are rejected too,
-/// because [`Settings`] cannot hold them: use [`load_with_given`].
+/// because [`Settings`] cannot hold them: use `load_with_given`.
 pub fn load(sources: &Sources) -> Result<Settings, Problems> {
     let (config, given) = load_with_given(sources)?;
     // Dropping the certificates would start a plaintext node that its operator believes to be protected.

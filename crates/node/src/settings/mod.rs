@@ -52,7 +52,7 @@ pub struct Config {
     pub http: Option<SocketAddr>,
     /// Whether the sampled log of denials includes the key.
     pub log_denied_keys: bool,
-    /// The settings that were given, with their sources, for diagnostics. The caller of [`load_with_given`] sets this.
+    /// The settings that were given, with their sources, for diagnostics. The caller of `load_with_given` sets this.
     pub given: Vec<Given>,
 }
 

@@ -206,7 +206,7 @@ impl<'a> Billing<'a> {
         self.shard.keys.assignments.scheduled().iter().map(|(plan, keys)| (&**plan, *keys))
     }
 
-    /// Returns the number of keys of each plan that has any. It includes [foreign keys](Self::has_foreign_keys).
+    /// Returns the number of keys of each plan that has any. It includes foreign keys.
     pub fn plan_sizes(self) -> impl Iterator<Item = (&'a str, u64)> {
         self.shard.keys.assignments.sizes().iter().map(|(plan, keys)| (&**plan, *keys))
     }

@@ -42,9 +42,9 @@ pub struct ControlState {
     pub shards: Vec<ShardInfo>,
     /// The last assigned policy ID.
     pub last_policy: PolicyId,
-    /// The most recent policy changes, oldest first. Holds at most [`caps::POLICY_HISTORY`] records.
+    /// The most recent policy changes, oldest first. Holds at most `caps::POLICY_HISTORY` records.
     pub history: VecDeque<PolicyRecord>,
-    /// The cluster version. Every node supports it, and it determines which [`Feature`]s may be used.
+    /// The cluster version. Every node supports it, and it determines which features may be used.
     pub cluster_version: u32,
     /// The last assigned node ID. IDs are never reused.
     pub last_node: NodeId,
