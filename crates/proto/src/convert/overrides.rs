@@ -27,7 +27,7 @@ pub fn override_to_wire(policy: &str, value: &Override) -> v1::KeyOverride {
     }
 }
 
-/// Converts an override from protobuf, without its `policy` and `lifetime_us`. The policy checks the
+/// Converts an override from protobuf, without its `policy` and `lifetime_us`. It does not check the
 /// numbers against the policy.
 ///
 /// # Errors
