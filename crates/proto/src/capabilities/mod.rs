@@ -8,14 +8,13 @@
 //! To add an algorithm, a field or an enum value to [`v1::Policy`], add a row to [`FEATURES`] and its capability to
 //! [`CURRENT`].
 
-mod features;
 #[cfg(test)]
 mod tests;
 
 use quorate_core::caps;
 use tonic::metadata::MetadataMap;
 
-pub use self::features::{CURRENT, FEATURES, Feature};
+pub use crate::convert::features::{CURRENT, FEATURES, Feature};
 use crate::v1;
 
 /// Metadata key whose value is a comma-separated list of the caller's capabilities. It may be repeated.

@@ -14,6 +14,7 @@ mod common;
 mod control;
 mod credits;
 mod erase;
+pub(crate) mod features;
 mod frame;
 mod key_report;
 #[doc(hidden)]
@@ -24,7 +25,7 @@ mod limit_options;
 pub mod limits;
 #[cfg(test)]
 mod operation_tests;
-pub(crate) mod options;
+mod options;
 mod overrides;
 mod plan_sync;
 mod policy;

@@ -7,15 +7,15 @@ use quorate_core::{AlgorithmDef, Micros, PlanLimit, PolicyDef, Portion};
 
 use super::Malformed;
 use super::calendar::{calendar_from_wire, calendar_to_wire, time_zone_to_wire};
+use super::features::FEATURES;
 use super::overrides::{numbers_from_wire, numbers_to_wire};
-use crate::capabilities::FEATURES;
 use crate::v1;
 use crate::v1::algorithm_with_options::Algorithm as Inner;
 use crate::v1::policy::Algorithm as Outer;
 use crate::v1::portion::Amount;
 
 /// Returns the options of `policy`, if it has the form that carries them.
-pub(crate) fn wire_options(policy: &v1::Policy) -> Option<&v1::AlgorithmWithOptions> {
+pub(super) fn wire_options(policy: &v1::Policy) -> Option<&v1::AlgorithmWithOptions> {
     match &policy.algorithm {
         Some(Outer::WithOptions(options)) => Some(options),
         _ => None,
@@ -23,7 +23,7 @@ pub(crate) fn wire_options(policy: &v1::Policy) -> Option<&v1::AlgorithmWithOpti
 }
 
 /// Returns the algorithm of `policy` without its options.
-pub(crate) fn plain_algorithm(policy: &v1::Policy) -> Option<Outer> {
+pub(super) fn plain_algorithm(policy: &v1::Policy) -> Option<Outer> {
     let Some(options) = wire_options(policy) else { return policy.algorithm };
     Some(match options.algorithm? {
         Inner::FixedWindow(window) => Outer::FixedWindow(window),
@@ -35,7 +35,7 @@ pub(crate) fn plain_algorithm(policy: &v1::Policy) -> Option<Outer> {
 }
 
 /// Removes the option that `clear` resets. If none is left, the policy gets the plain form.
-pub(crate) fn remove_option(policy: &mut v1::Policy, clear: fn(&mut v1::AlgorithmWithOptions)) {
+pub(super) fn remove_option(policy: &mut v1::Policy, clear: fn(&mut v1::AlgorithmWithOptions)) {
     let Some(Outer::WithOptions(options)) = &mut policy.algorithm else { return };
     clear(options);
     if *options == (v1::AlgorithmWithOptions { algorithm: options.algorithm, ..Default::default() }) {
@@ -98,7 +98,7 @@ pub(super) fn options_from_wire(policy: &v1::Policy, mut def: PolicyDef) -> Resu
 }
 
 /// The type of an option in [`PolicyDef`], with its type in [`v1::AlgorithmWithOptions`]. There, the default means unset.
-pub(crate) trait OptionValue: Sized {
+pub(super) trait OptionValue: Sized {
     type Wire;
 
     fn to_wire(self) -> Self::Wire;

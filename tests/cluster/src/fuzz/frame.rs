@@ -190,7 +190,10 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     others.refund(0, &receipt, &[charge]);
     others.reserve(1, &[limit(1, "alice", Cost::ONE)], Micros(1_000_000), None);
     others.settle(2, &receipt, Micros(1_000_000), &[(charge, Cost::ZERO)]);
-    others.reset(3, PolicyId(1), b"alice");
+    others.operation(
+        3,
+        v1::operation::Operation::Reset(v1::Reset { policy: 1, key: b"alice".to_vec().into(), ..Default::default() }),
+    );
     let (mut operations, alice) = (FramePacker::default(), [limit(1, "alice", Cost::ONE)]);
     operations.check(0, &alice, false, None);
     operations.check(1, &alice, false, None);

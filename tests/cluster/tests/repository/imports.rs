@@ -1,7 +1,6 @@
 //! The top-level modules of a crate must not import each other in a cycle.
 //!
-//! The check is textual: it follows `crate::module` paths outside comments and test code. It ignores `compat`, which
-//! modules import only to keep released paths.
+//! The check is textual: it follows `crate::module` paths outside comments and test code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -33,7 +32,7 @@ fn import_graph(src: &Path) -> Graph {
     for file in files::with_extension(src, "rs") {
         let path = file.strip_prefix(src).expect("the file is under src").with_extension("");
         let parts: Vec<_> = path.iter().map(|part| part.to_string_lossy()).collect();
-        if !["bin", "compat"].contains(&&*parts[0]) && !parts.iter().any(|part| part.ends_with("tests")) {
+        if parts[0] != "bin" && !parts.iter().any(|part| part.ends_with("tests")) {
             let imports = imported_modules(&fs::read_to_string(&file).expect("the file can be read"));
             graph.entry(parts[0].to_string()).or_default().extend(imports.into_iter().filter(|to| *to != parts[0]));
         }

@@ -2,12 +2,12 @@
 
 use quorate_core::{PolicyDef, caps};
 
-use crate::convert::Malformed;
-use crate::convert::options::{OptionValue, plain_algorithm, remove_option, wire_options};
+use super::Malformed;
+use super::options::{OptionValue, plain_algorithm, remove_option, wire_options};
 use crate::v1;
 use crate::v1::policy::Algorithm;
 
-/// The capabilities of this build, as the value of [`HEADER`](super::HEADER).
+/// The capabilities of this build, as the value of [`HEADER`](crate::capabilities::HEADER).
 ///
 /// - `stand-ins`: if the caller cannot read a policy, it keeps using the others and leaves that one to the leader.
 /// - Each of the others: the caller reads this option of a policy, and sends it back when it changes the policy.
@@ -25,9 +25,9 @@ pub struct Feature {
     /// The lowest cluster version at which a policy may use the feature.
     pub cluster_version: u32,
     /// Whether the policy means something else without the feature, so that it must be marked as a placeholder.
-    pub(super) needs_placeholder: bool,
+    pub(crate) needs_placeholder: bool,
     used_by: fn(&v1::Policy) -> bool,
-    pub(super) remove: fn(&mut v1::Policy),
+    pub(crate) remove: fn(&mut v1::Policy),
     /// The conversions of an option that is one field. For any other feature, they do nothing.
     pub(crate) to_wire: fn(&PolicyDef, &mut v1::AlgorithmWithOptions),
     pub(crate) from_wire: fn(&v1::AlgorithmWithOptions, &mut PolicyDef) -> Result<(), Malformed>,
