@@ -112,7 +112,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("utf-16", 0, &tabs),
         ("psql", 0, b" key | plan | Anchor (UTC)\n---+---+---\n a | pro | 15.3.2026\n 007 | free |\n(2 rows)"),
         ("quoted", 5, b"key,plan,anchor,address\n\" a\",pro,20260315,\"\"\"M\"\"\n\nRoad 1, 2, a, b\"\n007,free\n"),
-        ("guessed", 7, b"key,plan,billing_cycle_anchor,anchor_note\na,pro,3/15/26,x\n007,free,NULL,\n"),
+        ("guessed", 7, b"key,plan,billing_cycle_anchor,note\na,pro,3/15/26,x\n007,free,NULL,\n"),
         ("renamed", 1, b"id,tier,since\na,pro,1772445600\nb,free,2026-03-15T10:00:00+01:00\n"),
         ("filtered", 2, b"key,plan,status\na,pro,active\nb,pro,canceled\nc,free,trialing\n"),
         ("canceled", 3, b"key,plan,scheduled_at\na,pro,2030-01-01T00:00:00Z\nb,free,\n"),
