@@ -72,7 +72,7 @@ impl Shard {
     /// use quorate_core::{HashRange, Index, Shard, ShardId};
     /// let mut parent = Shard::new(ShardId(1), HashRange::WHOLE);
     /// let child = parent.split_off(ShardId(2), 100, Index(7)).unwrap();
-    /// assert_eq!((parent.arc().end_inclusive, child.arc().start, child.parent()), (99, 100, Some(ShardId(1))));
+    /// assert_eq!((parent.arc().end_inclusive, child.arc().start, child.inspect().parent()), (99, 100, Some(ShardId(1))));
     /// assert!(parent.split_off(ShardId(2), 100, Index(8)).is_none());
     /// ```
     pub fn split_off(&mut self, child: ShardId, at: u64, index: Index) -> Option<Shard> {

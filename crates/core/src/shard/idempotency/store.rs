@@ -34,7 +34,7 @@ pub(crate) type Cursor = (Stamp, [u8; 16]);
 ///
 /// ```
 /// use quorate_core::{HashRange, Shard, ShardId};
-/// assert_eq!(Shard::new(ShardId(1), HashRange::WHOLE).idempotency_usage().keys, 0);
+/// assert_eq!(Shard::new(ShardId(1), HashRange::WHOLE).inspect().idempotency_usage().keys, 0);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

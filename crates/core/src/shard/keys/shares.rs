@@ -85,7 +85,7 @@ pub enum Owner {
 ///
 /// ```
 /// use quorate_core::{HashRange, Shard, ShardId};
-/// assert!(Shard::new(ShardId(1), HashRange::WHOLE).memory_shares().is_empty());
+/// assert!(Shard::new(ShardId(1), HashRange::WHOLE).inspect().memory_shares().is_empty());
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
