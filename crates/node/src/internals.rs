@@ -1,4 +1,4 @@
-//! What the simulator, the tests and the benchmarks use. It can change in any release.
+//! The items that the simulator, the tests and the benchmarks use. They can change in any release.
 
 pub mod backup {
     pub use crate::backup::{Contents, RestoreOptions, Salvage, restore};
@@ -91,7 +91,7 @@ pub mod random {
 }
 
 pub mod server {
-    pub use crate::server::{connection_limit, serve};
+    pub use crate::server::connection_limit;
 }
 
 pub mod services {
@@ -107,9 +107,7 @@ pub mod services {
 }
 
 pub mod settings {
-    pub use crate::settings::{
-        Config, FormingSettings, RaftSettings, SETTINGS, Setting, Settings, Sources, Sync, load,
-    };
+    pub use crate::settings::{FormingSettings, RaftSettings, SETTINGS, Setting, Settings, Sources, Sync, load};
 }
 
 pub mod tls {

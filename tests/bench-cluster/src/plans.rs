@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use quorate_client::admin::Admin;
-use quorate_client::{Assignment, Client};
+use quorate_client::{Assignment, Client, PlanChange};
 use quorate_core::{AlgorithmDef, Calendar, Override, Period, PlanLimit, PolicyDef};
-use quorate_core::{PlanChange, Stamp};
+use quorate_core::{ Stamp};
 use tokio::time::{Instant, sleep};
 
 use crate::fill::{self, text};
@@ -101,7 +101,10 @@ async fn fill_keys(keys: u64, admin: &Admin, client: &Client, pid: u32) -> Resul
     };
     let began = Instant::now();
     let assignments = Vec::from_iter((0..keys).map(|number| Assignment::new(text(number), "pro")));
-    admin.plan_assign_all(&assignments).await.map_err(client_error)?;
+    admin
+        .plan_change_all(&Vec::from_iter(assignments.iter().cloned().map(PlanChange::assign)))
+        .await
+        .map_err(client_error)?;
     report("assigning", began).await?;
     let began = Instant::now();
     for batch in assignments.chunks(4 * fill::BATCH_KEYS as usize) {

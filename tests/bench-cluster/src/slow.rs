@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_node::internals::disk::{Device, Disk, File, Files, Job, Space};
 use quorate_node::internals::node::{Environment, Node};
 use quorate_node::internals::server;
-use quorate_node::internals::settings::{Config, Settings};
+use quorate_node::internals::settings::Settings;
 use quorate_node::internals::tls::NodeTls;
 use tokio::net::TcpListener;
 
@@ -40,12 +40,9 @@ pub(crate) fn serve(args: &Args) -> Result<(), String> {
         let delay =
             SyncDelay { sync: Duration::from_millis(args.sync_ms), bytes_per_second: (args.sync_kib << 10).max(1) };
         environment.disk = Disk::new(SlowDevice { disk: environment.disk, delay });
-        let node = Node::start(Config::from(settings), environment, NodeTls::default())
-            .await
-            .map_err(|error| error.to_string())?;
-        server::serve(listener, connections, node.routes(), std::future::pending())
-            .await
-            .map_err(|error| error.to_string())
+        let node = Node::start(settings, environment, NodeTls::default()).await.map_err(|error| error.to_string())?;
+        node.serve(listener, connections, std::future::pending()).await;
+        Ok(())
     })
 }
 

@@ -37,8 +37,6 @@ pub use certificates::{CertificateRevocation, RevokedCertificate};
 #[cfg(feature = "testing")]
 pub(crate) use failures::refused;
 pub use init::{CreatedCluster, NewCluster};
-#[cfg(feature = "testing")]
-pub(crate) use keys::read_and_sync;
 pub use keys::{
     CreditChange, CreditLot, Credited, CreditsQuery, ErasedPolicy, Erasure, Expiry, Explanation, ForfeitReport,
     KeyCredits, KeyOverride, KeyReport, KeyUsage, NewOverride, OverrideChange, Page, Plan, PlanChangeResult,

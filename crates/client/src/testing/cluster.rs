@@ -1,25 +1,22 @@
 //! `FakeCluster` and its builder: the public interface to the fake nodes.
 
-use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::PlanChange;
-use quorate_core::caps::{KEY_BYTES, PLAN_LIMITS, POLICIES};
+use quorate_core::PolicyDef;
+use quorate_core::caps::{PLAN_LIMITS, POLICIES};
 use quorate_core::policy::file as policy_file;
-use quorate_core::{Assignment, PlanSync, PolicyDef, Revision};
 use quorate_proto::convert::keys::check_plan_removal;
 use quorate_proto::v1;
 
 use super::fake_shard::Forced;
 use super::nodes::{Nodes, Setup};
 use super::outcome::FrameOutcome;
-use crate::admin::{Admin, CreditChange, Credited, KeyCredits, KeyUsage, NewOverride, Unblocked, UsageQuery};
-use crate::admin::{Erasure, Explanation, KeyOverride, Plan, PlanChangeResult, read_and_sync};
+use crate::admin::{Admin, Plan};
 use crate::builder::ClientBuilder;
 use crate::caps;
 use crate::client::Client;
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 use crate::time::to_micros;
 
 /// An in-process cluster. See the [module documentation](super) for examples.
@@ -112,14 +109,6 @@ fn parse(text: &str) -> Result<policy_file::PolicyFile, String> {
         file if file.overrides.is_empty() => Ok(file),
         file => Err(format!("policies:{}: overrides would be lost here; call `set_override`", file.overrides[0].line)),
     }
-}
-
-fn nonempty(key: &str) -> Result<&str, Error> {
-    if key.is_empty() { Err(Error::invalid(format!("a key must have 1 to {KEY_BYTES} bytes, not 0"))) } else { Ok(key) }
-}
-
-fn unknown_plan_is_invalid(error: Error) -> Error {
-    if error.kind() == ErrorKind::NotFound { Error::invalid(error.to_string()) } else { error }
 }
 
 /// Validates all policies of a cluster.
@@ -244,7 +233,7 @@ impl FakeCluster {
 
     /// Fails if replacing the policies by `all` would remove a plan that has keys, or discard a balance.
     fn ensure_nothing_is_lost(&self, all: &[PolicyDef]) -> Result<(), Error> {
-        for Plan { name, keys, scheduled_keys, .. } in self.nodes.direct(None, async |admin| admin.plan_list().await)? {
+        for Plan { name, keys, scheduled_keys, .. } in self.nodes.direct(async |admin| admin.plan_list().await)? {
             if all.iter().flat_map(|policy| &policy.plans).all(|limit| limit.plan != name) {
                 check_plan_removal(&v1::Plan { name, keys, scheduled_keys, ..Default::default() })
                     .map_err(|status| Error::invalid(status.message().to_owned()))?;
@@ -253,7 +242,8 @@ impl FakeCluster {
         let current = self.nodes.policy_defs();
         for PolicyDef { name, .. } in all.iter().filter(|new| !new.credits && !self.discards_credits) {
             let had_credits = current.named(name).is_some_and(|old| old.credits);
-            if had_credits && self.list_credits(name, None)?.iter().any(|key| key.balance != 0) {
+            let balances = || self.nodes.direct(async |admin| admin.credits_list(name, None, None).await);
+            if had_credits && balances()?.items.iter().any(|key| key.balance != 0) {
                 return Err(Error::invalid(format!(
                     "keys still have balances under policy {name:?}; nothing was changed: keep credits = true, or \
                      discard the balances with `discard_credits`"
@@ -268,187 +258,6 @@ impl FakeCluster {
     #[must_use]
     pub fn discard_credits(&self, discard: bool) -> FakeCluster {
         FakeCluster { nodes: self.nodes.clone(), discards_credits: discard }
-    }
-
-    /// Sets a key's override, like [`Admin::override_set`]. As with a real cluster,
-    /// clients may serve cached denials for up to another second of cluster time; skip it with
-    /// [`advance`](Self::advance).
-    ///
-    /// ```
-    /// # use quorate_client::{admin::NewOverride, testing::FakeCluster};
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), quorate_client::Error> {
-    /// let cluster = FakeCluster::from_toml("[[policy]]\nname = \"p\"\nalgorithm = \"fixed_window\"\nlimit = 9\nwindow = \"1h\"\n")?;
-    /// cluster.set_override(NewOverride::new("p", "acme").limit(90))?;
-    /// assert_eq!(cluster.connect().await?.check("p", "acme").await?.remaining, 89);
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// [`ErrorKind::UnknownPolicy`] if the policy does not exist, and
-    /// [`ErrorKind::Invalid`] if the numbers do not suit it.
-    pub fn set_override(&self, new: NewOverride) -> Result<(), Error> {
-        self.nodes.set_override(new)
-    }
-
-    /// Removes a key's override, and returns whether it had one.
-    ///
-    /// # Errors
-    /// [`ErrorKind::UnknownPolicy`] if the policy does not exist.
-    pub fn remove_override(&self, policy: &str, key: &str) -> Result<bool, Error> {
-        self.nodes.remove_override(policy, key)
-    }
-
-    /// Returns the overrides in force, like [`Admin::override_list`].
-    ///
-    /// # Errors
-    /// Fails if `policy` does not exist.
-    pub fn list_overrides(&self, policy: Option<&str>) -> Result<Vec<KeyOverride>, Error> {
-        self.nodes.direct(policy, async |admin| admin.override_list(policy).await)
-    }
-
-    /// Assigns a key to a plan, like [`Admin::plan_assign`].
-    ///
-    /// # Errors
-    /// [`ErrorKind::Invalid`] if the plan does not exist.
-    pub fn assign(&self, assignment: Assignment) -> Result<(), Error> {
-        self.change_plan(PlanChange::assign(assignment)).map(drop)
-    }
-
-    /// Makes or schedules a change of a key's plan, like [`Admin::plan_change`].
-    ///
-    /// # Errors
-    /// Fails if the plan does not exist, or an option is invalid.
-    pub fn change_plan(&self, change: PlanChange) -> Result<PlanChangeResult, Error> {
-        self.nodes.direct(None, async |admin| admin.plan_change(change).await).map_err(unknown_plan_is_invalid)
-    }
-
-    /// Ends a key's assignment, and returns whether it had one.
-    pub fn unassign(&self, key: &str) -> bool {
-        self.change_plan(PlanChange::unassign(key)).is_ok_and(|result| result.previous.assignment.is_some())
-    }
-
-    /// Returns a key's revision, like [`Admin::plan_revision`].
-    ///
-    /// # Errors
-    /// Fails if the key is empty or too long.
-    pub fn plan_revision(&self, key: &str) -> Result<Revision, Error> {
-        self.nodes.direct(None, async |admin| admin.plan_revision(nonempty(key)?).await)
-    }
-
-    /// Replaces a key's subscription, like [`Admin::plan_sync`].
-    ///
-    /// # Errors
-    /// Fails if a plan does not exist, or the revision is out of date.
-    pub fn sync_plan(&self, key: &str, sync: PlanSync) -> Result<PlanChangeResult, Error> {
-        self.nodes
-            .direct(None, async |admin| admin.plan_sync(nonempty(key)?, sync).await)
-            .map_err(unknown_plan_is_invalid)
-    }
-
-    /// Reads and syncs a key's subscription, like [`Admin::plan_sync_with`].
-    ///
-    /// # Errors
-    /// Returns an error of `read`, or of the last [`sync_plan`](Self::sync_plan).
-    pub async fn sync_plan_with<E: From<Error>, F: Future<Output = Result<PlanSync, E>>>(
-        &self,
-        key: &str,
-        read: impl FnMut() -> F,
-    ) -> Result<PlanChangeResult, E> {
-        read_and_sync(|| ready(self.plan_revision(key)), read, |sync| ready(self.sync_plan(key, sync))).await
-    }
-
-    /// Erases a key, like [`Admin::erase`].
-    /// Counters such as [`granted`](Self::granted) stay.
-    ///
-    /// # Errors
-    /// [`ErrorKind::NeedsForce`] if the key has recorded totals or a balance.
-    pub fn erase(&self, key: &str) -> Result<Erasure, Error> {
-        self.nodes.direct(None, async |admin| admin.erase(nonempty(key)?).await)
-    }
-
-    /// Erases a key with its totals and balance, like [`Admin::erase_forced`].
-    ///
-    /// # Errors
-    /// Fails if the key is empty or too long.
-    pub fn erase_forced(&self, key: &str) -> Result<Erasure, Error> {
-        self.nodes.direct(None, async |admin| admin.erase_forced(nonempty(key)?).await)
-    }
-
-    /// Returns what an erasure would remove, like [`Admin::erase_preview`].
-    ///
-    /// # Errors
-    /// Fails if the key is empty or too long.
-    pub fn erase_preview(&self, key: &str) -> Result<Erasure, Error> {
-        self.nodes.direct(None, async |admin| admin.erase_preview(nonempty(key)?).await)
-    }
-
-    /// Reports a key's state without its recent denials, like [`Admin::explain`].
-    ///
-    /// # Errors
-    /// Fails if `policy` does not exist.
-    pub fn explain(&self, key: &str, policy: Option<&str>) -> Result<Explanation, Error> {
-        self.nodes.direct(policy, async |admin| admin.explain(nonempty(key)?, policy).await)
-    }
-
-    /// Returns a key's recorded usage, like [`Admin::usage_get`].
-    ///
-    /// # Errors
-    /// Fails if the policy does not exist or does not record usage.
-    pub fn recorded_usage(&self, policy: &str, key: &str) -> Result<Vec<KeyUsage>, Error> {
-        self.nodes.direct(Some(policy), async |admin| admin.usage_get(policy, key).await)
-    }
-
-    /// Returns the items of all pages of [`Admin::usage_list`], ordered by key.
-    ///
-    /// # Errors
-    /// Fails if the policy or the plan does not exist, or the policy does not record usage.
-    pub fn list_usage(&self, query: &UsageQuery) -> Result<Vec<KeyUsage>, Error> {
-        Ok(self.nodes.direct(Some(&query.policy), async |admin| admin.usage_list(query, None).await)?.items)
-    }
-
-    /// Adds or voids a lot, like [`Admin::credits_change`]. Clients may serve cached
-    /// denials for up to another second of cluster time; skip it with [`advance`](Self::advance).
-    ///
-    /// # Errors
-    /// Fails if the policy does not exist or has no `credits`, or if the change is invalid.
-    pub fn change_credits(&self, policy: &str, change: CreditChange) -> Result<Credited, Error> {
-        nonempty(&change.key)?;
-        self.nodes.direct(Some(policy), async |admin| admin.credits_change(policy, change).await)
-    }
-
-    /// Returns a key's balance and lots, like [`Admin::credits_get`].
-    ///
-    /// # Errors
-    /// Fails if the policy does not exist or has no `credits`.
-    pub fn credits(&self, policy: &str, key: &str) -> Result<KeyCredits, Error> {
-        self.nodes.direct(Some(policy), async |admin| admin.credits_get(policy, key).await)
-    }
-
-    /// Returns the items of all pages of [`Admin::credits_list`], ordered by key.
-    ///
-    /// # Errors
-    /// Same as [`credits`](Self::credits).
-    pub fn list_credits(&self, policy: &str, below: Option<i64>) -> Result<Vec<KeyCredits>, Error> {
-        Ok(self.nodes.direct(Some(policy), async |admin| admin.credits_list(policy, below, None).await)?.items)
-    }
-
-    /// Lifts a key's block, like [`Admin::unblock`].
-    ///
-    /// # Errors
-    /// [`ErrorKind::UnknownPolicy`] if the policy does not exist.
-    pub fn unblock(&self, policy: &str, key: &str) -> Result<Unblocked, Error> {
-        self.nodes.direct(Some(policy), async |admin| admin.unblock(policy, key).await)
-    }
-
-    /// Fails during an injected outage. The methods that set up and inspect this cluster ignore outages, unlike the calls
-    /// of [`admin`](Self::admin).
-    ///
-    /// # Errors
-    /// [`ErrorKind::Unavailable`] if the cluster is [unavailable](Self::set_unavailable) or
-    /// [leaderless](Self::set_leaderless), and [`ErrorKind::Deadline`] if it [hangs](Self::hang).
-    pub fn ensure_available(&self) -> Result<(), Error> {
-        self.nodes.ensure_available()
     }
 
     /// Takes all nodes down, which breaks existing connections and refuses new ones, or brings them back up.

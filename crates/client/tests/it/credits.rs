@@ -20,7 +20,7 @@ policy = [
 /// Gives the key `acme` 100 credits.
 async fn start() -> (FakeCluster, Client) {
     let cluster = FakeCluster::from_toml(POLICIES).unwrap();
-    cluster.change_credits("paid", CreditChange::add("acme", "first", 100)).unwrap();
+    cluster.admin().credits_change("paid", CreditChange::add("acme", "first", 100)).await.unwrap();
     let client = cluster.connect().await.unwrap();
     (cluster, client)
 }
@@ -34,26 +34,27 @@ async fn credits_cover_a_cost_above_the_limit_and_a_refund_returns_them() {
     let (cluster, client) = start().await;
     let granted = client.check("paid", "acme").cost(70).await.unwrap();
     assert_eq!((granted.credits(), granted.reason(), granted.used()), (Some(40), None, 70));
-    assert_eq!(cluster.recorded_usage("paid", "acme").unwrap()[0].from_credits, Some(60));
+    assert_eq!(cluster.admin().usage_get("paid", "acme").await.unwrap()[0].from_credits, Some(60));
     client.refund(granted).await.unwrap();
-    assert_eq!(cluster.credits("paid", "acme").unwrap().balance, 100);
+    assert_eq!(cluster.admin().credits_get("paid", "acme").await.unwrap().balance, 100);
     assert_eq!(client.adjust("paid", "acme", 115).await.unwrap().credits, Some(-5));
     assert_eq!(client.adjust("paid", "acme", 1).request_id("r").await.unwrap().credits, Some(-6));
-    assert_eq!([-6, -5].map(|below| cluster.list_credits("paid", Some(below)).unwrap().len()), [0, 1]);
+    let listed = async |below| cluster.admin().credits_list("paid", Some(below), None).await.unwrap().items.len();
+    assert_eq!([listed(-6).await, listed(-5).await], [0, 1]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn share_of_the_limit_in_a_usage_listing_includes_credits() {
     let (cluster, client) = start().await;
     assert!(client.check("paid", "acme").cost(55).await.unwrap().allowed);
-    let listed = |over| {
+    let listed = async |over| {
         let mut query = UsageQuery::new("paid");
         query.over = Some(over);
-        cluster.list_usage(&query).unwrap().len()
+        cluster.admin().usage_list(&query, None).await.unwrap().items.len()
     };
     // The key has used 55 of its limit of 10 and its 100 credits.
-    assert_eq!([500_000, 500_001].map(Portion::Ppm).map(listed), [1, 0]);
-    assert_eq!([55, 56].map(Portion::Units).map(listed), [1, 0]);
+    assert_eq!([listed(Portion::Ppm(500_000)).await, listed(Portion::Ppm(500_001)).await], [1, 0]);
+    assert_eq!([listed(Portion::Units(55)).await, listed(Portion::Units(56)).await], [1, 0]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -61,10 +62,13 @@ async fn explanation_has_the_reason_that_a_check_would_get() {
     let policies = r#"policy = [{ name = "tokens", algorithm = "token_bucket", capacity = 10, refill = "10/s" }]"#;
     let cluster = FakeCluster::from_toml(policies).unwrap();
     let client = cluster.connect().await.unwrap();
-    let reason = |key| cluster.explain(key, Some("tokens")).unwrap().policies[0].reason;
+    let reason = async |key| cluster.admin().explain(key, Some("tokens")).await.unwrap().policies[0].reason;
     let _open = client.reserve("tokens", "held").cost(10).await.unwrap();
     assert!(client.check("tokens", "spent").cost(10).await.unwrap().allowed);
-    assert_eq!(["new", "spent", "held"].map(reason), [None, Some(DenialReason::Limit), Some(DenialReason::Reserved)]);
+    assert_eq!(
+        [reason("new").await, reason("spent").await, reason("held").await],
+        [None, Some(DenialReason::Limit), Some(DenialReason::Reserved)]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -79,7 +83,7 @@ async fn cached_and_unary_denials_keep_their_reason_and_balance() {
         assert_eq!((denial.reason(), denial.credits()), (Some(DenialReason::Credits), Some(100)));
         assert_eq!(detail(denial), "the limit paid has too few credits for this request; add credits");
     }
-    cluster.change_credits("paid", CreditChange::add("acme", "second", 1)).unwrap();
+    cluster.admin().credits_change("paid", CreditChange::add("acme", "second", 1)).await.unwrap();
     client.forget_denials("paid", "acme");
     assert!(check().await.unwrap().allowed);
 }
@@ -121,8 +125,8 @@ async fn denial_names_its_cause_and_unblock_keeps_the_usage() {
     client.block("plain", "acme", Duration::from_secs(30)).await.unwrap();
     let blocked = client.peek("plain", "acme").await.unwrap();
     assert_eq!(detail(&blocked), "the caller is blocked under the limit plain; try again in 30 s");
-    assert!(cluster.unblock("plain", "acme").unwrap().was_blocked);
-    assert!(!cluster.unblock("plain", "acme").unwrap().was_blocked);
+    assert!(cluster.admin().unblock("plain", "acme").await.unwrap().was_blocked);
+    assert!(!cluster.admin().unblock("plain", "acme").await.unwrap().was_blocked);
     assert_eq!(client.check("plain", "acme").await.unwrap().remaining, 3);
 }
 
@@ -131,13 +135,13 @@ async fn balance_is_discarded_only_on_request() {
     let without_credits = POLICIES.replace("credits = true, ", "");
     let (cluster, _client) = start().await;
     assert_eq!(cluster.apply_toml(&without_credits).unwrap_err().kind(), ErrorKind::Invalid);
-    assert_eq!(cluster.erase("acme").unwrap_err().kind(), ErrorKind::NeedsForce);
-    let preview = cluster.erase_preview("acme").unwrap();
+    assert_eq!(cluster.admin().erase("acme").await.unwrap_err().kind(), ErrorKind::NeedsForce);
+    let preview = cluster.admin().erase_preview("acme").await.unwrap();
     assert_eq!((preview.needs_force(), preview.policies[0].balance), (true, 100));
-    assert_eq!(cluster.erase_forced("acme").unwrap(), preview);
-    assert_eq!(cluster.credits("paid", "acme").unwrap().balance, 0);
+    assert_eq!(cluster.admin().erase_forced("acme").await.unwrap(), preview);
+    assert_eq!(cluster.admin().credits_get("paid", "acme").await.unwrap().balance, 0);
 
-    cluster.change_credits("paid", CreditChange::add("shop", "first", 5)).unwrap();
+    cluster.admin().credits_change("paid", CreditChange::add("shop", "first", 5)).await.unwrap();
     cluster.discard_credits(true).apply_toml(&without_credits).unwrap();
     assert_eq!(cluster.remaining("paid", "shop"), Some(10));
 }

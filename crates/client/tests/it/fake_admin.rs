@@ -40,7 +40,8 @@ async fn calls_follow_the_manual_clock() {
     let counts = async || {
         let totals = admin.usage_list(&query, None).await.unwrap();
         let overrides = admin.override_list(None).await.unwrap().len();
-        let members = admin.plan_members(Some("pro"), None).await.unwrap().items.len();
+        let listed = admin.plan_subscriptions(Some("pro"), None).await.unwrap().items;
+        let members = listed.iter().filter(|key| key.assignment.is_some()).count();
         (overrides, members, admin.plan_list().await.unwrap()[0].keys, totals.closing, totals.items.len())
     };
     assert_eq!(counts().await, (1, 0, 0, 0, 0));
@@ -52,7 +53,7 @@ async fn calls_follow_the_manual_clock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn faults_apply_to_admin_but_not_to_the_clusters_own_methods() {
+async fn faults_apply_to_admin() {
     for (inject, kind, may_have_charged, limit) in [
         ((|it| it.set_unavailable(true)) as fn(&FakeCluster), ErrorKind::Unavailable, false, 10),
         (|it| it.set_leaderless(true), ErrorKind::NoLeader, false, 10),
@@ -62,7 +63,6 @@ async fn faults_apply_to_admin_but_not_to_the_clusters_own_methods() {
     ] {
         let (cluster, admin) = start();
         inject(&cluster);
-        cluster.set_override(raise("bolt")).unwrap();
         let error = admin.override_set(raise("acme")).await.unwrap_err();
         assert_eq!((error.kind(), error.may_have_charged()), (kind, may_have_charged), "{error}");
         cluster.release();
@@ -93,12 +93,14 @@ async fn resent_change_is_made_once() {
 async fn pages_name_each_key_once_while_keys_are_removed() {
     let (_, admin) = start();
     let all = Vec::from_iter((0..1001).map(|number| Assignment::new(format!("{number:04}"), "pro")));
-    admin.plan_assign_all(&all).await.unwrap();
-    let first = admin.plan_members(None, None).await.unwrap();
-    admin.plan_unassign("0000").await.unwrap().unwrap();
-    let second = admin.plan_members(None, first.next.as_deref()).await.unwrap();
-    assert_eq!((&first.items[..], &second.items[..], second.next), (&all[..1000], &all[1000..], None));
-    assert_eq!(admin.plan_members(None, Some("00")).await.unwrap_err().kind(), ErrorKind::Invalid);
+    admin.plan_change_all(&Vec::from_iter(all.iter().cloned().map(PlanChange::assign))).await.unwrap();
+    let first = admin.plan_subscriptions(None, None).await.unwrap();
+    admin.plan_change(PlanChange::unassign("0000")).await.unwrap().previous.assignment.unwrap();
+    let second = admin.plan_subscriptions(None, first.next.as_deref()).await.unwrap();
+    let [first_keys, second_keys] =
+        [first.items, second.items].map(|page| Vec::from_iter(page.into_iter().flat_map(|key| key.assignment)));
+    assert_eq!((&first_keys[..], &second_keys[..], second.next), (&all[..1000], &all[1000..], None));
+    assert_eq!(admin.plan_subscriptions(None, Some("00")).await.unwrap_err().kind(), ErrorKind::Invalid);
 }
 
 #[tokio::test(start_paused = true)]
@@ -136,19 +138,5 @@ async fn other_calls_fail_at_once_and_are_named() {
     for (error, name) in [(admin.status().await.unwrap_err(), "Status"), (removal, "PolicyRemove")] {
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unsupported, false));
         assert!(error.to_string().contains(name), "{error}");
-    }
-}
-
-#[test]
-fn own_methods_need_no_runtime_and_keep_their_error_kinds() {
-    let (cluster, _) = start();
-    assert_eq!(cluster.unblock("gone", "acme").unwrap_err().kind(), ErrorKind::UnknownPolicy);
-    for result in [
-        cluster.assign(Assignment::new("acme", "gold")),
-        cluster.erase("").map(drop),
-        cluster.set_override(raise("acme").lasting(Duration::ZERO)),
-        cluster.credits("monthly", &"k".repeat(caps::KEY_BYTES + 1)).map(drop),
-    ] {
-        assert_eq!(result.unwrap_err().kind(), ErrorKind::Invalid);
     }
 }

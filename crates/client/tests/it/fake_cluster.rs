@@ -304,20 +304,28 @@ async fn faults_apply_to_calls_with_request_ids() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn usage_is_listed_also_in_an_outage() {
+async fn usage_is_listed_by_share_and_by_end() {
     let (cluster, client) = start_billing().await;
     assert!(client.check("monthly", "bolt").cost(80).await.unwrap().allowed);
     assert!(client.reserve("monthly", "acme").cost(79).request_id("r").await.unwrap().allowed());
-    let used = |ended, over| {
+    let used = async |ended, over| {
         let mut query = UsageQuery::new("monthly");
         (query.ended, query.over) = (ended, over);
-        cluster.list_usage(&query).unwrap().iter().map(|window| window.used).collect::<Vec<_>>()
+        cluster
+            .admin()
+            .usage_list(&query, None)
+            .await
+            .unwrap()
+            .items
+            .iter()
+            .map(|window| window.used)
+            .collect::<Vec<_>>()
     };
-    assert_eq!((used(false, Some(Portion::Ppm(800_000))), used(true, None)), (vec![80], vec![]));
+    assert_eq!((used(false, Some(Portion::Ppm(800_000))).await, used(true, None).await), (vec![80], vec![]));
     cluster.advance(Duration::from_secs(32 * 86_400));
-    cluster.ensure_available().unwrap();
-    cluster.set_unavailable(true);
-    assert_eq!(cluster.ensure_available().unwrap_err().kind(), ErrorKind::Unavailable);
-    assert_eq!((used(false, None), used(true, None)), (vec![], vec![79, 80]));
-    assert_eq!(cluster.list_usage(&UsageQuery::new("login")).unwrap_err().kind(), ErrorKind::Invalid);
+    assert_eq!((used(false, None).await, used(true, None).await), (vec![], vec![79, 80]));
+    assert_eq!(
+        cluster.admin().usage_list(&UsageQuery::new("login"), None).await.unwrap_err().kind(),
+        ErrorKind::Invalid
+    );
 }

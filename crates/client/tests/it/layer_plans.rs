@@ -97,9 +97,12 @@ async fn limit_is_supplied_per_request() {
 #[tokio::test(start_paused = true)]
 async fn overridden_key_gets_its_own_quota_and_no_window_if_that_may_differ() {
     let (fake, layer) = by_user("free").await;
-    fake.set_override(NewOverride::new("free", "more").limit(2)).unwrap();
-    fake.set_override(NewOverride::new("free", "faster").window(Duration::from_secs(60))).unwrap();
-    fake.set_override(NewOverride::new("free", "vip").unlimited()).unwrap();
+    fake.direct(async |admin| admin.override_set(NewOverride::new("free", "more").limit(2)).await).unwrap();
+    fake.direct(async |admin| {
+        admin.override_set(NewOverride::new("free", "faster").window(Duration::from_secs(60))).await
+    })
+    .unwrap();
+    fake.direct(async |admin| admin.override_set(NewOverride::new("free", "vip").unlimited()).await).unwrap();
     for status in [200, 200, 429, 429] {
         assert_eq!(ask(&layer, "more").await, (status, r#""free";q=2;w=3600"#.into()));
         sleep(MOMENT).await;
@@ -108,8 +111,11 @@ async fn overridden_key_gets_its_own_quota_and_no_window_if_that_may_differ() {
     assert_eq!(ask(&layer, "vip").await, (200, String::new()));
 
     let (fake, layer) = by_user("bucket").await;
-    fake.set_override(NewOverride::new("bucket", "larger").capacity(100)).unwrap();
-    fake.set_override(NewOverride::new("bucket", "faster").refill(Rate::parse("10/s").unwrap())).unwrap();
+    fake.direct(async |admin| admin.override_set(NewOverride::new("bucket", "larger").capacity(100)).await).unwrap();
+    fake.direct(async |admin| {
+        admin.override_set(NewOverride::new("bucket", "faster").refill(Rate::parse("10/s").unwrap())).await
+    })
+    .unwrap();
     assert_eq!(ask(&layer, "larger").await.1, r#""bucket";q=100"#);
     assert_eq!(ask(&layer.cost(3), "faster").await.1, r#""bucket";q=10"#);
 }

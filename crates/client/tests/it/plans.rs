@@ -89,28 +89,31 @@ async fn override_tops_up_a_bucket_reaches_a_cached_denial_within_a_second_and_e
     let client = cluster.connect().await.unwrap();
     assert!(client.check("api", "acme").cost(10).await.unwrap().allowed);
     assert!(!client.check("api", "acme").await.unwrap().allowed);
-    cluster.set_override(NewOverride::new("api", "acme").capacity(100).lasting(SECOND * 60)).unwrap();
+    cluster.admin().override_set(NewOverride::new("api", "acme").capacity(100).lasting(SECOND * 60)).await.unwrap();
     cluster.advance(SECOND);
     let raised = client.check("api", "acme").await.unwrap();
     assert_eq!((raised.allowed, raised.limit, raised.remaining), (true, 100, 89));
     cluster.advance(SECOND * 59);
     assert_eq!(client.check("api", "acme").await.unwrap().limit, 10);
 
-    cluster.set_override(NewOverride::new("plan", "acme").limit(7)).unwrap();
+    cluster.admin().override_set(NewOverride::new("plan", "acme").limit(7)).await.unwrap();
     assert_eq!(client.check("plan", "acme").limit(99).await.unwrap().limit, 7, "an override wins");
-    cluster.set_override(NewOverride::new("plan", "acme").unlimited()).unwrap();
+    cluster.admin().override_set(NewOverride::new("plan", "acme").unlimited()).await.unwrap();
     assert_eq!(client.check("plan", "acme").cost(1_000).await.unwrap().remaining, u64::MAX);
-    assert!(cluster.remove_override("plan", "acme").unwrap() && !cluster.remove_override("plan", "acme").unwrap());
+    assert!(
+        cluster.admin().override_remove("plan", "acme").await.unwrap()
+            && !cluster.admin().override_remove("plan", "acme").await.unwrap()
+    );
 
-    let refused = |new| cluster.set_override(new).unwrap_err().kind();
-    assert_eq!(refused(NewOverride::new("api", "acme").limit(5)), ErrorKind::Invalid);
-    assert_eq!(refused(NewOverride::new("nope", "acme").limit(5)), ErrorKind::UnknownPolicy);
+    let refused = async |new| cluster.admin().override_set(new).await.unwrap_err().kind();
+    assert_eq!(refused(NewOverride::new("api", "acme").limit(5)).await, ErrorKind::Invalid);
+    assert_eq!(refused(NewOverride::new("nope", "acme").limit(5)).await, ErrorKind::NotFound);
 }
 
 #[tokio::test(start_paused = true)]
 async fn hot_key_with_an_override_gets_no_lease() {
     let (fake, client) = start().await;
-    fake.set_override(NewOverride::new("leased", "acme").capacity(5_000)).unwrap();
+    fake.direct(async |admin| admin.override_set(NewOverride::new("leased", "acme").capacity(5_000)).await).unwrap();
     let mut leased = [0, 0];
     for _ in 0..200 {
         for (key, leased) in ["acme", "other"].into_iter().zip(&mut leased) {
@@ -170,7 +173,7 @@ async fn local_share_follows_the_calendar_and_scales_the_callers_limit() {
 #[tokio::test(start_paused = true)]
 async fn local_share_keeps_denying_keys_that_were_seen_blocked_or_banned() {
     let (fake, client) = start().await;
-    fake.set_override(NewOverride::new("plan", "banned").limit(0)).unwrap();
+    fake.direct(async |admin| admin.override_set(NewOverride::new("plan", "banned").limit(0)).await).unwrap();
     assert!(!client.check("plan", "banned").await.unwrap().allowed);
     for key in ["kim", "forgiven"] {
         assert!(client.check("login", key).cost(2).await.unwrap().allowed);

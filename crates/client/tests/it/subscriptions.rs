@@ -1,6 +1,6 @@
 //! Tests scheduled changes, syncs and recorded totals on the fake cluster.
 
-use std::future::{IntoFuture as _, ready};
+use std::future::IntoFuture as _;
 use std::time::Duration;
 
 use quorate_client::testing::FakeCluster;
@@ -15,24 +15,28 @@ policy = [
 plan = [{ name = "pro", limits = { final = { limit = 1000 }, closing = {} } }]
 "#;
 
-fn totals(cluster: &FakeCluster, policy: &str) -> Vec<(u64, Option<u64>)> {
-    cluster.recorded_usage(policy, "acme").unwrap().iter().map(|window| (window.used, window.limit)).collect()
+async fn totals(cluster: &FakeCluster, policy: &str) -> Vec<(u64, Option<u64>)> {
+    cluster.admin().usage_get(policy, "acme").await.unwrap().iter().map(|window| (window.used, window.limit)).collect()
 }
 
 #[tokio::test(start_paused = true)]
 async fn cancellation_keeps_the_last_total_and_a_reset_reports_what_it_clears() {
     let cluster = FakeCluster::from_toml(POLICIES).unwrap();
     let client = cluster.connect().await.unwrap();
-    cluster.assign(Assignment::new("acme", "pro")).unwrap();
-    let canceled = cluster.change_plan(PlanChange::unassign("acme").with_at(ChangeTime::PeriodEnd)).unwrap();
-    assert_eq!(canceled.current.scheduled.unwrap().at, cluster.recorded_usage("final", "acme").unwrap()[0].end);
+    cluster.admin().plan_assign(Assignment::new("acme", "pro")).await.unwrap();
+    let canceled =
+        cluster.admin().plan_change(PlanChange::unassign("acme").with_at(ChangeTime::PeriodEnd)).await.unwrap();
+    assert_eq!(
+        canceled.current.scheduled.unwrap().at,
+        cluster.admin().usage_get("final", "acme").await.unwrap()[0].end
+    );
     assert!(client.check("final", "acme").cost(600).await.unwrap().allowed);
 
     cluster.advance(Duration::from_secs(24 * 3600));
     let client = cluster.connect().await.unwrap();
     assert!(client.check("final", "acme").cost(7).await.unwrap().allowed);
     assert_eq!(client.reset("final", "acme").outcome().await.unwrap().cleared, Some(7));
-    assert_eq!(totals(&cluster, "final"), [(600, Some(1000)), (0, Some(100))]);
+    assert_eq!(totals(&cluster, "final").await, [(600, Some(1000)), (0, Some(100))]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -46,12 +50,16 @@ async fn denial_reports_exactly_the_limit_that_a_final_total_keeps() {
         while cluster.granted("final", "acme") == 0 {
             sleep(Duration::from_millis(1)).await;
         }
-        cluster.change_plan(PlanChange::assign(Assignment::new("acme", "pro")).with_end_period(true)).unwrap();
+        cluster
+            .admin()
+            .plan_change(PlanChange::assign(Assignment::new("acme", "pro")).with_end_period(true))
+            .await
+            .unwrap();
     };
     let (denied, ()) = tokio::join!(client.check_all(limits).into_future(), end_period);
     assert_eq!(Vec::from_iter(denied.unwrap().limits.iter().map(|limit| limit.charged)), [false, true, false]);
-    assert_eq!(totals(&cluster, "closing"), [(0, Some(100))]);
-    assert_eq!(totals(&cluster, "final"), [(5, Some(100)), (0, Some(1000))]);
+    assert_eq!(totals(&cluster, "closing").await, [(0, Some(100))]);
+    assert_eq!(totals(&cluster, "final").await, [(5, Some(100)), (0, Some(1000))]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -61,14 +69,18 @@ async fn overtaken_sync_reads_again_up_to_twenty_times() {
     {
         let cluster = FakeCluster::from_toml(POLICIES).unwrap();
         let mut reads = 0;
+        let admin = cluster.admin();
         let read = || {
             reads += 1;
-            if reads <= overtaken {
-                cluster.sync_plan("acme", PlanSync::new(None)).unwrap();
+            let (admin, is_overtaken) = (&admin, reads <= overtaken);
+            async move {
+                if is_overtaken {
+                    admin.plan_sync("acme", PlanSync::new(None)).await?;
+                }
+                Ok::<_, Error>(PlanSync::new(Some("pro")))
             }
-            ready(Ok::<_, Error>(PlanSync::new(Some("pro"))))
         };
-        let failure = cluster.sync_plan_with("acme", read).await.err().map(|error| error.kind());
+        let failure = admin.plan_sync_with("acme", read).await.err().map(|error| error.kind());
         assert_eq!((reads, failure), (expected_reads, expected));
         assert_eq!(cluster.remaining("final", "acme"), Some(if expected.is_none() { 1000 } else { 100 }));
     }

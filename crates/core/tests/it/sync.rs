@@ -223,11 +223,7 @@ fn events_warn_of_an_equal_as_of_and_of_unscheduling_too_late() {
             for (now, event, as_of, warning) in events {
                 fixture.now = now;
                 let command = plan_command(event.with_as_of(Stamp(as_of))).with_patterns(&patterns);
-                assert_eq!(
-                    fixture.shard.billing().preview_with_warning(Stamp(now), &command).1,
-                    warning,
-                    "{command:?}"
-                );
+                assert_eq!(fixture.shard.billing().preview(Stamp(now), &command).1, warning, "{command:?}");
                 fixture.operate(command.into());
                 disturb(fixture);
             }
@@ -280,7 +276,7 @@ fn preview_names_an_override_that_outlasts_a_change_of_plan() {
         (value.limit, value.until) = (Some(100), until.map(Stamp));
         let (key, value) = (fingerprint(0, 0), value.into());
         decision(fixture.operate(ShardCommand::SetOverride { policy: POLICY, key, value, top_up: false }));
-        let preview = fixture.shard.billing().preview(Stamp(fixture.now), &sync_command(0, state.clone())).unwrap();
+        let preview = fixture.shard.billing().preview(Stamp(fixture.now), &sync_command(0, state.clone())).0.unwrap();
         assert_eq!(preview.overridden == [POLICY], hides_plan, "{state:?}");
         assert_eq!(preview.overridden_without_plan == [POLICY], outlasts_plan, "{state:?}");
     }

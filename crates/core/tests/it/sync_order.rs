@@ -70,7 +70,7 @@ impl World {
         let answer = shard.apply_command(Term(1), Index(self.index), self.now, command).answer;
         for handler in &mut self.handlers {
             let probe = sync_command(0, PlanSync::new(None).with_revision(handler.revision));
-            handler.is_stale = shard.billing().preview(self.now, &probe).is_err();
+            handler.is_stale = shard.billing().preview(self.now, &probe).0.is_err();
         }
         self.shard = Rc::new((snapshot(&shard), shard.billing().subscription(self.now, &revision_command(0))));
         answer

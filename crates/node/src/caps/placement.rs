@@ -11,8 +11,6 @@ pub const LEADER_MIN_UPTIME: Duration = Duration::from_secs(5);
 pub const LEADER_BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// Uninterrupted uptime after which one of a node's crashes no longer counts toward that backoff.
 pub(crate) const CRASH_DECAY_INTERVAL: Duration = Duration::from_secs(600);
-/// Default of the downtime after which a node's replicas are rebuilt on other nodes.
-pub(crate) const REPAIR_DELAY: Duration = Duration::from_secs(600);
 /// A repair may lower a shard's capacity only so far that this percentage of it is in use. One owner stops at 8/9.
 pub(crate) const REPAIR_USAGE_PERCENT: u64 = 80;
 /// A replica that lags by at most this many entries counts as caught up, and may become a voter or the leader.

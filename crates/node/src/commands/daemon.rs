@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use crate::node::{self, process};
-use crate::settings::{self, Config, Given, Settings, Sources};
+use crate::settings::{self, Given, Settings, Sources};
 use crate::tls::NodeTls;
 use crate::{caps, memory};
 use clap::ArgMatches;
@@ -18,18 +18,17 @@ use crate::commands::report::{Failure, UNOPTIMIZED, print_notice};
 
 /// Runs a node with the settings from the command line, the environment and the settings file.
 pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
-    let (mut config, given) = read_settings(matches)?;
+    let mut settings = read_settings(matches)?;
     // Read the files before switching users, because the key may be readable only by root.
-    let tls = NodeTls::load(&config.security, &config.settings.advertise).map_err(Failure::usage)?;
+    let tls = NodeTls::load(&settings.security, &settings.advertise).map_err(Failure::usage)?;
     if matches.get_flag(CHECK_CONFIG) {
         if let Some(warning) = tls.validity_warning() {
             print_notice(format_args!("warning: {warning}"));
         }
-        report_valid(&config.settings, &given);
+        report_valid(&settings);
         return Ok(());
     }
-    config.given = given;
-    config.settings.data_dir = owner::enter(&config.settings.data_dir)?;
+    settings.data_dir = owner::enter(&settings.data_dir)?;
     if let Some(parent) = matches.get_one::<i32>(PARENT) {
         // This must come after `owner::enter`, because changing the user clears the parent-death signal.
         die_with(*parent)?;
@@ -42,18 +41,18 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
         }
         parts
     };
-    process::run_with_tls(config, tls, warn_if_unoptimized).map_err(|failure| match failure {
+    process::run(settings, tls, warn_if_unoptimized).map_err(|failure| match failure {
         node::Failure::Removed(why) => Failure::removed(why),
         node::Failure::Failed(why) => Failure::failed(why),
     })
 }
 
 /// Prints the result of `--check-config`. Write errors are ignored, because the exit code carries the result.
-fn report_valid(settings: &Settings, given: &[Given]) {
+fn report_valid(settings: &Settings) {
     if let Some(problem) = memory::shortfall(settings, memory::available_bytes(), None) {
         print_notice(format_args!("warning: this node has too little memory: {problem}"));
     }
-    let Settings { data_dir, listen, advertise, .. } = settings;
+    let Settings { data_dir, listen, advertise, given, .. } = settings;
     let line =
         format!("the settings are valid: data_dir {}, listen {listen}, advertise {advertise}", data_dir.display());
     let given = given.iter().map(|Given { name, value, source, .. }| format!("{name} = {value}  # {source}"));
@@ -62,7 +61,7 @@ fn report_valid(settings: &Settings, given: &[Given]) {
     }
 }
 
-fn read_settings(matches: &ArgMatches) -> Result<(Config, Vec<Given>), Failure> {
+fn read_settings(matches: &ArgMatches) -> Result<Settings, Failure> {
     let file = match matches.get_one::<PathBuf>("config") {
         None => None,
         Some(path) => Some((path.display().to_string(), read_file(path)?)),
@@ -71,8 +70,7 @@ fn read_settings(matches: &ArgMatches) -> Result<(Config, Vec<Given>), Failure> 
         let name = name.into_string().ok().filter(|name| name.starts_with("QUORATE_"))?;
         Some((name, value.to_string_lossy().into_owned()))
     });
-    settings::load_with_given(&Sources { file, env: env.collect(), flags: setting_flags(matches) })
-        .map_err(Failure::usage)
+    settings::load(&Sources { file, env: env.collect(), flags: setting_flags(matches) }).map_err(Failure::usage)
 }
 
 /// Reads a settings file.

@@ -51,28 +51,13 @@ pub struct MemberReading {
     pub log_syncs: DurationHistogram,
 }
 
-/// Renders all metrics as OpenMetrics text. `started_at` is the process's start time, and `node` is `None` until the
-/// process has opened its node.
-///
-/// # Panics
-///
-/// Never, because writing to a `String` cannot fail.
+/// Renders the metrics of a node that has no traffic or certificates, or of a process that has not opened its node yet.
 pub fn text(started_at: Wall, node: Option<&Reading>) -> String {
-    text_with(started_at, node, &SecurityReading::default())
-}
-
-/// Like [`text`], with the metrics of TLS and access control.
-///
-/// # Panics
-///
-/// Never, because writing to a `String` cannot fail.
-pub(crate) fn text_with(started_at: Wall, node: Option<&Reading>, security: &SecurityReading) -> String {
     let process = ProcessReading::now(crate::memory::available_bytes());
-    page(started_at, node, security, &Totals::default(), TotalLatency::default(), process, &[])
+    page(started_at, node, &SecurityReading::default(), &Totals::default(), TotalLatency::default(), process, &[])
 }
 
-/// Like [`text_with`], with the memory of each owner, the node's decision latencies, its resource use, and the
-/// unserved calls of its `ports`.
+/// Renders all metrics as OpenMetrics text. `started_at` is the process's start time.
 pub(crate) fn page(
     started_at: Wall,
     node: Option<&Reading>,

@@ -172,7 +172,9 @@ fn only_a_node_with_certificates_exports_security_metrics() {
         "quorate_insecure_calls_total{reason=\"anonymous\"} 2",
         "quorate_refused_calls_total{reason=\"forbidden\"} 3",
     ];
-    assert_has_lines(&render::text_with(Wall(0), None, &security), &expected);
+    let process = ProcessReading::now(crate::memory::available_bytes());
+    let page = render::page(Wall(0), None, &security, &Default::default(), Default::default(), process, &[]);
+    assert_has_lines(&page, &expected);
     assert!(!text(Wall(0), None).contains("tls"));
 }
 

@@ -131,7 +131,7 @@ impl Cluster for Node {
     }
 
     fn status(&self) -> v1::NodeStatus {
-        let (clients, client_groups) = self.subscribers.count_with_groups();
+        let (clients, client_groups) = self.subscribers.count_by_group();
         let mut status = v1::NodeStatus {
             address: self.advertise(),
             zone: self.settings.zone.clone(),

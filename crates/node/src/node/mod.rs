@@ -100,18 +100,10 @@ pub struct Node {
     health: Health,
     readiness: Readiness,
     forming: Forming,
-    /// The `auto_split` setting.
-    auto_split: bool,
-    /// The `spread_leaders` setting.
-    spread_leaders: bool,
-    /// The `leader_zone` setting.
-    leader_zone: Option<String>,
     /// The latest load, if the process measures it.
     load_percent: AtomicU32,
     /// Whether the last status had advice on missed deadlines.
     misses_deadlines: AtomicBool,
-    /// The `repair_after_ms` setting.
-    repair_after: std::time::Duration,
     /// The reason why the last rebalancing round of this node could not repair a shard.
     repair_obstacle: std::sync::Mutex<Option<Obstacle>>,
     /// The shards to which that round could not add the replicas that they lack.
@@ -137,8 +129,6 @@ pub struct Node {
     /// Notified whenever another member calls this node.
     peer_called: Arc<Notify>,
     reports: Arc<Reports>,
-    /// Every setting with its source, once the process has recorded them.
-    settings_report: OnceLock<Vec<v1::NodeSetting>>,
     /// A random ID that distinguishes this process from others that run with the same node identity.
     process: u64,
     /// Set when an operator drains the node.

@@ -26,11 +26,6 @@ impl Node {
         self.member().map(|member| member.memory_totals()).unwrap_or_default()
     }
 
-    /// Records the settings that were `given` to the process, for its diagnostics. Only the first call has an effect.
-    pub(super) fn record_settings(&self, given: &[Given]) {
-        self.settings_report.get_or_init(|| SETTINGS.iter().map(|setting| describe(setting, given)).collect());
-    }
-
     fn uptime_us(&self) -> i64 {
         self.env.clock.monotonic().since(self.started).0
     }
@@ -78,7 +73,7 @@ impl Monitored for Node {
     fn diagnostics(&self) -> v1::NodeDiagnostics {
         let started_at = Wall(self.env.clock.wall().0.saturating_sub(self.uptime_us()));
         v1::NodeDiagnostics {
-            settings: self.settings_report.get().cloned().unwrap_or_default(),
+            settings: SETTINGS.iter().map(|setting| describe(setting, &self.settings.given)).collect(),
             metrics: metrics::to_prometheus(&self.metrics_page(started_at)),
             build: describe_build(self.env.commands_version),
             platform: describe_platform(self.env.memory),

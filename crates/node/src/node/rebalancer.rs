@@ -90,21 +90,21 @@ pub(super) async fn run(node: Weak<Node>) {
             pause = caps::REBALANCE_ACTIVE_INTERVAL;
         }
         let state = node.state().filter(|_| has_changed).unwrap_or(state);
-        let leaders = if node.spread_leaders || !state.can_gather_leaders() {
+        let leaders = if node.settings.spread_leaders || !state.can_gather_leaders() {
             load = LoadHistory::default();
             Leaders::Spread
         } else {
             load.observe(&status.nodes, Instant::now())
         };
         let observed = node.member().map(|member| member.fitness().ranking()).unwrap_or_default();
-        let ranking = placement::ranking(observed, &state, &status, node.leader_zone.as_deref());
+        let ranking = placement::ranking(observed, &state, &status, node.settings.leader_zone.as_deref());
         // The status of many shards is expensive, so one serves for several transfers in a row.
         let until = Instant::now() + caps::TRANSFERS_TIMEOUT;
         for _ in 0..state.shards.len().div_ceil(caps::SHARDS_PER_TRANSFER) {
-            let mut steps = placement::next_with_backoff(&state, &status, &backoff, leaders, &ranking);
+            let mut steps = placement::next_steps(&state, &status, &backoff, leaders, &ranking);
             if steps.iter().any(|step| replaces_working_node(step, &state, &status)) {
                 status = evidence::collect(&*node).await.status;
-                steps = placement::next_with_backoff(&state, &status, &backoff, leaders, &ranking);
+                steps = placement::next_steps(&state, &status, &backoff, leaders, &ranking);
             }
             let mut transfer_failed = false;
             for step in &steps {
@@ -141,7 +141,7 @@ fn replaces_working_node(step: &Step, state: &ControlState, status: &v1::Cluster
 impl Node {
     /// Returns advice if no node is in the leader zone.
     pub(super) fn advice_on_leader_zone(&self) -> Option<v1::NodeProblem> {
-        let zone = self.leader_zone.as_ref()?;
+        let zone = self.settings.leader_zone.as_ref()?;
         let state = self.state()?;
         let zones = BTreeSet::from_iter(state.nodes.values().map(|node| &node.zone));
         (!zones.contains(zone)).then(|| {

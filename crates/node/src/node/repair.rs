@@ -85,7 +85,7 @@ impl Repair {
 impl Node {
     /// Returns the downtime after which a node counts as lost, or `None` if repair is off.
     fn repair_delay(&self) -> Option<Duration> {
-        Some(self.repair_after).filter(|delay| !delay.is_zero())
+        Some(self.settings.repair_after).filter(|delay| !delay.is_zero())
     }
 
     /// Returns the next move of a lost node's replica, and notes any obstacle for the status.
@@ -137,8 +137,9 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::caps;
     use crate::control::state::tests::sample_state;
+
+    const REPAIR_DELAY: Duration = Duration::from_secs(600);
 
     /// Returns the status with the control group's `leader` and `term`, in which n3 is up or down.
     fn status((leader, term, reachable): (u64, u64, bool)) -> v1::ClusterStatusResponse {
@@ -156,11 +157,11 @@ mod tests {
         {
             let mut repair = Repair::default();
             for seen in [down, between, (1, between.1, false)] {
-                tokio::time::advance(caps::REPAIR_DELAY / 2).await;
+                tokio::time::advance(REPAIR_DELAY / 2).await;
                 repair.observe(&status(seen));
             }
             let mark = |delay| repair.next_mark(&sample_state(), delay).map(|(command, ..)| command);
-            assert_eq!(mark(Some(caps::REPAIR_DELAY)), is_lost.then_some(ControlCommand::NodeLost(NodeId(3))));
+            assert_eq!(mark(Some(REPAIR_DELAY)), is_lost.then_some(ControlCommand::NodeLost(NodeId(3))));
             assert_eq!(mark(None), None);
         }
     }

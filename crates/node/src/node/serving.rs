@@ -48,7 +48,7 @@ pub(super) fn gate(node: &Weak<Node>, tls: &NodeTls) -> Gate {
 }
 
 impl Node {
-    /// Serves the node on `listener` like [`server::serve`], with TLS and with every call authorized.
+    /// Serves the node on `listener`, with TLS and with every call authorized.
     pub fn serve(
         &self,
         listener: TcpListener,
@@ -63,11 +63,11 @@ impl Node {
         task::spawn(admin::write_audit_log(self.me.clone(), self.gate.clone()));
         let gate = Arc::new(self.gate.clone());
         let unserved = Arc::clone(self.ingress.unserved());
-        server::serve_with(listener, limit, self.routes(), self.tls.clone(), Some(gate), unserved, stop).boxed()
+        server::serve(listener, limit, self.routes(), self.tls.clone(), Some(gate), unserved, stop).boxed()
     }
 
     /// Returns the node's gRPC services. They authenticate nobody: [`serve`](Self::serve) does that.
-    pub fn routes(&self) -> Routes {
+    fn routes(&self) -> Routes {
         let newest = self.clients.subscribe();
         let checks = Checks::new(Arc::clone(&self.ingress), Arc::clone(&self.reports), newest);
         let (node, watched) = (self.shared(), self.shared());

@@ -62,7 +62,7 @@ impl Growth {
         let are_all_up = state.live_members().all(|node| !is_down(node.id.0));
         let known = self.members.filter(|(known, _)| *known == members && are_all_up);
         let (_, since) = *self.members.insert(known.unwrap_or((members, Instant::now())));
-        if !node.auto_split {
+        if !node.settings.auto_split {
             return false;
         }
         // The operator chose the initial shard count for the initial nodes, so only further nodes cause a split.

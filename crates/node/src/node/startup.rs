@@ -19,7 +19,7 @@ use crate::raft::dispatch::NodeCalls;
 use crate::raft::snapshots;
 use crate::services::ingress::Ingress;
 use crate::services::{Health, Subscribers, peer_calls};
-use crate::settings::Config;
+use crate::settings::Settings;
 use crate::tls::NodeTls;
 
 impl Node {
@@ -30,19 +30,22 @@ impl Node {
     ///
     /// Fails if the disk or its contents are unusable, or the node was removed from its cluster. The message includes a
     /// remedy.
-    pub async fn start(config: Config, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
-        Node::start_boxed(config, env, tls).await
+    pub async fn start(settings: Settings, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
+        Node::start_boxed(settings, env, tls).await
     }
 
     /// Boxes the startup. An `async fn` is compiled in each crate that awaits it, together with every task that it
     /// spawns, which here is the whole node.
     #[inline(never)]
-    fn start_boxed(config: Config, env: Environment, tls: NodeTls) -> BoxFuture<'static, Result<Arc<Node>, Failure>> {
-        Box::pin(Node::open(config, env, tls))
+    fn start_boxed(
+        settings: Settings,
+        env: Environment,
+        tls: NodeTls,
+    ) -> BoxFuture<'static, Result<Arc<Node>, Failure>> {
+        Box::pin(Node::open(settings, env, tls))
     }
 
-    async fn open(config: Config, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
-        let Config { settings, forming, auto_split, spread_leaders, leader_zone, repair_after, .. } = config;
+    async fn open(settings: Settings, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
         clean_and_sync_directories(&env.disk).await.map_err(|error| error.to_string())?;
         let member_file = MemberFile::load(&env.disk).await.map_err(|error| error.to_string())?;
         let health = Health::default();
@@ -53,11 +56,7 @@ impl Node {
             subscribers: Subscribers::default(),
             health,
             readiness,
-            forming: Forming::new(forming),
-            auto_split,
-            repair_after,
-            spread_leaders,
-            leader_zone,
+            forming: Forming::new(settings.forming.clone()),
             shortage: Default::default(),
             load_percent: Default::default(),
             misses_deadlines: Default::default(),
@@ -75,7 +74,6 @@ impl Node {
             started: env.clock.monotonic(),
             peer_called: Arc::default(),
             reports: Arc::default(),
-            settings_report: OnceLock::new(),
             process: env.random.next_u64(),
             drained: watch::channel(false).0,
             me: me.clone(),
@@ -133,7 +131,7 @@ impl Node {
                 .map_err(MemberError::into_failure)?;
         task::spawn(watchdog::monitor_membership(self.me.clone(), Arc::clone(&self.peer_called)));
         task::spawn(watchdog::detect_duplicate_node(self.me.clone()));
-        task::spawn(RunningMember::monitor_fitness(Arc::downgrade(&member), self.leader_zone.clone()));
+        task::spawn(RunningMember::monitor_fitness(Arc::downgrade(&member), self.settings.leader_zone.clone()));
         task::spawn(RunningMember::pace_heartbeats(Arc::downgrade(&member)));
         let dns_cache = self.forming.settings.dns_cache;
         member.set_dns_stale(!dns_cache.is_zero());

@@ -22,7 +22,7 @@ use crate::raft::snapshots::{self, SnapshotFiles};
 use crate::raft::types::SnapshotMeta;
 use crate::random::SystemRandom;
 use crate::services::admin::Cluster as _;
-use crate::settings::{Config, FormingSettings};
+use crate::settings::{FormingSettings, Settings};
 use crate::transport::{Call, CallError, Directory, JoinError, JoinTransport, SnapshotOut, Transport};
 
 /// A timeout far longer than any operation should take.
@@ -133,9 +133,9 @@ impl Net {
             memory: machine.memory,
             commands_version: machine.version,
         };
-        let config =
-            Config { forming: machine.forming.clone(), auto_split: false, spread_leaders: true, ..settings.into() };
-        let node = Node::start(config, env, NodeTls::default()).await;
+        let settings =
+            Settings { forming: machine.forming.clone(), auto_split: false, spread_leaders: true, ..settings };
+        let node = Node::start(settings, env, NodeTls::default()).await;
         self.route(&machine.address, node.map_err(|failure| failure.to_string())?);
         Ok(())
     }

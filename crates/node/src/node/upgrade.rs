@@ -97,26 +97,26 @@ async fn ask_for_raise(node: &Node, member: &RunningMember, status: &v1::Cluster
     }
     member.state().ensure_nodes_support(SERVING_VERSION, &status.nodes).map_err(|error| error.to_string())?;
     match change::propose(node, &ControlCommand::RaiseVersion(SERVING_VERSION)).await {
-        Ok(Reply::Refused(refusal)) => {
-            take_control_leadership(node, member).await.map_err(|remedy| refusal.message + &remedy)
-        }
+        Ok(Reply::Refused(refusal)) => take_control_leadership(node, member, refusal.message).await,
         Ok(_) => Ok(()),
         Err(error) => Err(format!("the raise needs a majority of the control group ({error})")),
     }
 }
 
 /// Takes the control group's leadership, because a leader of release 0.7.0 refuses the raise while any node is unreachable.
-/// The error is a further remedy to append to that refusal, or empty.
-async fn take_control_leadership(node: &Node, member: &RunningMember) -> Result<(), String> {
+/// If that fails, the error is the leader's `refusal`, with any further remedy.
+async fn take_control_leadership(node: &Node, member: &RunningMember, refusal: String) -> Result<(), String> {
     let (me, voters) = (member.identity().node, member.state().control_voters());
     if !voters.contains(&me) {
         let voters = Vec::from_iter(voters.iter().map(NodeId::to_string)).join(", ");
         return Err(format!(
-            "; or upgrade a running voter of the control group next ({voters}), which needs only a majority"
+            "{refusal}; or upgrade a running voter of the control group next ({voters}), which needs only a majority"
         ));
     }
-    let leader = member.control_leadership().leader.filter(|leader| *leader != me).ok_or_else(String::new)?;
-    transfer_leadership(node, GroupId::CONTROL, leader, me).await.map(drop).map_err(|_| String::new())
+    match member.control_leadership().leader {
+        Some(leader) if leader != me && transfer_leadership(node, GroupId::CONTROL, leader, me).await.is_ok() => Ok(()),
+        _ => Err(refusal),
+    }
 }
 
 /// Transfers each shard that this node leads to a replica whose node can serve it at the present version.

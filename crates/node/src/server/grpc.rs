@@ -35,23 +35,8 @@ use crate::tls::NodeTls;
 /// accepts no new calls, and waits up to `caps::STOP_GRACE` for calls in flight. Streams that clients keep open do
 /// not delay it any longer.
 ///
-/// It serves plaintext, and authenticates nobody. [`Node::serve`](crate::node::Node::serve) adds TLS and roles.
-///
-/// # Errors
-/// Never fails: an error ends only the connection on which it occurs.
-pub async fn serve(
-    listener: TcpListener,
-    connection_limit: usize,
-    routes: Routes,
-    stop: impl Future<Output = ()>,
-) -> Result<(), tonic::transport::Error> {
-    serve_with(listener, connection_limit, routes, NodeTls::default(), None, Arc::default(), stop).await;
-    Ok(())
-}
-
-/// Like [`serve`], with the node's certificates, and with every call passing through `authorizer`. It counts
-/// the calls and connections in `unserved`.
-pub(crate) async fn serve_with(
+/// Every call passes through `authorizer`. `unserved` counts the calls and connections that are turned away.
+pub(crate) async fn serve(
     listener: TcpListener,
     connection_limit: usize,
     routes: Routes,

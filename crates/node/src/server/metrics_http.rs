@@ -100,7 +100,7 @@ impl<F: Fn() -> String> Page<F> {
 /// Serves the OpenMetrics text that `render` returns at `GET /metrics` on `listener`, converted to the Prometheus text
 /// format unless the scraper asks for OpenMetrics. Also answers `GET /readyz` if `readiness` returns a value. Runs until
 /// the future is dropped.
-pub(crate) async fn serve_metrics_and_probes(
+pub(crate) async fn serve_metrics(
     listener: TcpListener,
     render: impl Fn() -> String + Send + Sync + 'static,
     readiness: impl Fn() -> Option<Readiness> + Clone + Send + 'static,
@@ -150,7 +150,7 @@ mod tests {
     async fn start_server() -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        tokio::spawn(serve_metrics_and_probes(listener, || "quorate_member 1\n# EOF\n".to_owned(), || None));
+        tokio::spawn(serve_metrics(listener, || "quorate_member 1\n# EOF\n".to_owned(), || None));
         address
     }
 

@@ -23,7 +23,6 @@ mod metrics_http;
 pub(crate) mod timeout;
 
 pub use file_limit::connection_limit;
-pub use grpc::serve;
-pub(crate) use grpc::serve_with;
-pub(crate) use metrics_http::{Readiness, serve_metrics_and_probes};
+pub(crate) use grpc::serve;
+pub(crate) use metrics_http::{Readiness, serve_metrics};
 pub(crate) use quorate_http::per_address;

@@ -140,6 +140,6 @@ async fn stopping_server_answers_open_connections_during_its_grace_period() {
     poll_fn(|cx| framed.poll_flush(cx)).await.unwrap();
     let answer = poll_fn(|cx| framed.poll_receive::<v1::FrameAnswer>(cx)).await.unwrap().unwrap();
     assert_eq!(answer.tag, 7);
-    timeout(TIMEOUT, node.server).await.unwrap().unwrap().unwrap();
+    timeout(TIMEOUT, node.server).await.unwrap().unwrap();
     assert!(start.elapsed() >= caps::STOP_GRACE, "the server must wait for the open connection");
 }

@@ -183,25 +183,11 @@ impl Ingress {
         from: Option<IpAddr>,
         to: &mpsc::UnboundedSender<Reply>,
     ) -> Result<(), v1::Error> {
-        self.submit_except(frame, from, to, &[])
+        self.submit_as(Access::default().name(), frame, from, to, &[])
     }
 
-    /// Like [`submit`](Self::submit), but leaves out the commands whose places are in `refused`. The reply has no
-    /// answers for them.
-    ///
-    /// # Errors
-    /// Fails like `submit`, also because of a command that is left out.
-    pub fn submit_except(
-        &self,
-        frame: &v1::Frame,
-        from: Option<IpAddr>,
-        to: &mpsc::UnboundedSender<Reply>,
-        refused: &[u32],
-    ) -> Result<(), v1::Error> {
-        self.submit_as(Access::default().name(), frame, from, to, refused)
-    }
-
-    /// Like [`submit_except`](Self::submit_except), for the caller that the frame's request IDs belong to.
+    /// Like [`submit`](Self::submit), for the caller that the frame's request IDs belong to. It leaves out the commands
+    /// whose places are in `refused`, and the reply has no answers for them. An invalid one still fails the frame.
     pub(super) fn submit_as(
         &self,
         principal: &str,

@@ -25,6 +25,7 @@ use crate::clock::{Clock, ClockQuery, ClusterClock, SystemClock};
 use crate::control::{ControlCommand, ControlState, PutPolicies};
 use crate::raft::Leadership;
 use crate::server::serve;
+use crate::tls::NodeTls;
 
 /// A stub of the peer service.
 struct NoPeers;
@@ -74,7 +75,7 @@ pub(super) struct TestServer {
     ingress: Arc<Ingress>,
     clients: super::topology::TopologySender,
     pub(super) stop: Option<oneshot::Sender<()>>,
-    pub(super) server: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
+    pub(super) server: tokio::task::JoinHandle<()>,
     /// The shards' leadership senders. Their sequencers stop when these are dropped.
     leaderships: Vec<watch::Sender<Leadership>>,
     control: Option<(watch::Sender<Arc<ControlState>>, ShardRegistry)>,
@@ -97,7 +98,15 @@ pub(super) async fn node() -> TestServer {
         &health,
     );
     let (stop, stopped) = oneshot::channel();
-    let server = tokio::spawn(serve(listener, crate::caps::CONNECTIONS_MIN, routes, stopped.map(drop)));
+    let server = tokio::spawn(serve(
+        listener,
+        crate::caps::CONNECTIONS_MIN,
+        routes,
+        NodeTls::default(),
+        None,
+        Arc::default(),
+        stopped.map(drop),
+    ));
     TestServer { address, health, ingress, clients, stop: Some(stop), server, leaderships: Vec::new(), control: None }
 }
 
@@ -199,7 +208,7 @@ async fn server_stops_although_streams_are_open() {
     let first = updates.message().await.unwrap().unwrap();
     assert_eq!((first.nodes.len(), first.shards.len(), first.shards[0].leader), (3, 2, 1));
     drop(node.stop.take());
-    (&mut node.server).await.unwrap().unwrap();
+    (&mut node.server).await.unwrap();
 }
 
 #[tokio::test]
@@ -308,7 +317,15 @@ async fn policy_of_an_unknown_kind_is_decided_by_the_leader_and_fails_closed() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let routes = tonic::service::Routes::new(topology_server::TopologyServer::new(FixedTopology(update)));
-    tokio::spawn(serve(listener, crate::caps::CONNECTIONS_MIN, routes, std::future::pending()));
+    tokio::spawn(serve(
+        listener,
+        crate::caps::CONNECTIONS_MIN,
+        routes,
+        NodeTls::default(),
+        None,
+        Arc::default(),
+        std::future::pending(),
+    ));
 
     let timeout = Duration::from_secs(20);
     let client = Client::builder().endpoints([address]).deadline(timeout).connect_timeout(timeout).connect();

@@ -11,7 +11,7 @@ use toml::de::{DeString, DeTable, DeValue};
 use crate::settings::problem::{Problem, Problems, Source, nearest};
 use crate::settings::table::{SETTINGS, Setting, Value, is_loopback};
 use crate::settings::value::Rejection;
-use crate::settings::{Auth, Config, FormingSettings, Settings, is_advertisable};
+use crate::settings::{Auth, Settings, is_advertisable};
 
 /// The raw inputs that settings are loaded from.
 #[derive(Clone, Debug, Default)]
@@ -49,39 +49,17 @@ const TLS_FILES: [&str; 3] = ["tls.ca", "tls.cert", "tls.key"];
 /// Loads and validates the settings from all sources.
 ///
 /// # Errors
-/// Returns every unknown name and invalid value, each with its source. TLS, HTTP and forming settings are rejected too,
-/// because [`Settings`] cannot hold them: use `load_with_given`.
-pub fn load(sources: &Sources) -> Result<Settings, Problems> {
-    let (config, given) = load_with_given(sources)?;
-    // Dropping the certificates would start a plaintext node that its operator believes to be protected.
-    let forms = config.forming != FormingSettings::default();
-    let is_dropped = |name| match name {
-        "initial_members" | "rejoin" | "expected_members" => forms,
-        "http" => config.http.is_some(),
-        _ => TLS_FILES.contains(&name),
-    };
-    match given.into_iter().find(|given| is_dropped(given.name)) {
-        Some(Given { name, source, .. }) => {
-            Err(Problems(vec![Problem { source, message: format!("{name} is not supported by this program") }]))
-        }
-        None => Ok(config.settings),
-    }
-}
-
-/// Like [`load`], but returns the whole [`Config`], and the settings that were given in the order of [`SETTINGS`].
-///
-/// # Errors
 /// Returns every unknown name and invalid value, each with its source.
-pub(crate) fn load_with_given(sources: &Sources) -> Result<(Config, Vec<Given>), Problems> {
+pub fn load(sources: &Sources) -> Result<Settings, Problems> {
     let mut layers = Layers {
         file_text: sources.file.as_ref().map_or("", |(_, text)| text),
         syntax_errors: HashSet::new(),
-        config: Settings::in_dir("").into(),
+        settings: Settings::in_dir(""),
         from: BTreeMap::new(),
         values: BTreeMap::new(),
         problems: Diagnostics::default(),
     };
-    layers.config.settings.advertise.clear();
+    layers.settings.advertise.clear();
     if let Some((name, text)) = &sources.file {
         layers.file(name, text);
     }
@@ -99,7 +77,7 @@ pub(crate) fn load_with_given(sources: &Sources) -> Result<(Config, Vec<Given>),
         let given = |&Setting { name, .. }: &Setting| {
             Some(Given { name, value: layers.values.remove(name)?, source: layers.from.remove(name)? })
         };
-        return Ok((layers.config, SETTINGS.iter().filter_map(given).collect()));
+        return Ok(Settings { given: SETTINGS.iter().filter_map(given).collect(), ..layers.settings });
     }
     let rest = |first: Problem, more| Problem { message: format!("and {more} more errors"), ..first };
     Err(Problems(layers.problems.finish(rest)))
@@ -113,7 +91,7 @@ struct Layers<'a> {
     file_text: &'a str,
     /// The lines with TOML syntax errors. No other error is reported for them, because their parsed content is a guess.
     syntax_errors: HashSet<Source>,
-    config: Config,
+    settings: Settings,
     /// The source of each setting that was given, even if its value was invalid.
     from: BTreeMap<&'static str, Source>,
     /// The canonical form of each valid value that was given.
@@ -247,7 +225,7 @@ impl Layers<'_> {
         match value {
             Ok(value) => {
                 self.values.insert(setting.name, value.canonical());
-                setting.set(&mut self.config, value);
+                setting.set(&mut self.settings, value);
             }
             Err(rejection) => {
                 let message = format!("{} cannot be {}; {}", setting.name, shown(text), rejection.explain(setting));
@@ -280,7 +258,7 @@ impl Layers<'_> {
         self.security();
         self.addresses();
         self.forming();
-        let raft = &self.config.settings.raft;
+        let raft = &self.settings.raft;
         let (heartbeat, least, most) =
             (raft.heartbeat.as_millis(), raft.election_min.as_millis(), raft.election_max.as_millis());
         if heartbeat * 3 > least {
@@ -301,9 +279,9 @@ impl Layers<'_> {
 
     fn forming(&mut self) {
         let is_invalid = |name: &&str| self.from.contains_key(name) && !self.values.contains_key(name);
-        let Config { settings, forming, .. } = &self.config;
+        let Settings { advertise, join, forming, .. } = &self.settings;
         if !["initial_members", "join"].iter().any(is_invalid)
-            && let Err(problem) = forming.validate(&settings.advertise, &settings.join)
+            && let Err(problem) = forming.validate(advertise, join)
         {
             self.problem(self.source(&[problem.setting()]), problem.to_string());
         }
@@ -315,7 +293,7 @@ impl Layers<'_> {
 
     fn security(&mut self) {
         if !self.has_certificates() {
-            if self.config.security.auth == Auth::Required {
+            if self.settings.security.auth == Auth::Required {
                 let message = "auth is required, but the node has no certificates; set tls.ca, tls.cert and tls.key";
                 self.problem(self.source(&["auth"]), message.into());
             }
@@ -332,16 +310,16 @@ impl Layers<'_> {
             }
         }
         if !self.from.contains_key("auth") {
-            self.config.security.auth = Auth::Required;
+            self.settings.security.auth = Auth::Required;
         }
     }
 
     fn addresses(&mut self) {
-        let is_remote_allowed = self.config.settings.insecure || self.has_certificates();
-        let listen = self.config.settings.listen.to_string();
+        let is_remote_allowed = self.settings.insecure || self.has_certificates();
+        let listen = self.settings.listen.to_string();
         let advertised = self.from.contains_key("advertise");
-        if self.config.settings.advertise.is_empty() {
-            self.config.settings.advertise = listen.clone();
+        if self.settings.advertise.is_empty() {
+            self.settings.advertise = listen.clone();
         }
         let open = |name: &str, address: &str| {
             format!(
@@ -349,8 +327,8 @@ impl Layers<'_> {
                 tls.ca, tls.cert and tls.key, or pass --insecure (insecure = true)"
             )
         };
-        let mut bound = vec![("listen", self.config.settings.listen)];
-        for (name, address) in [("metrics.listen", self.config.settings.metrics.listen), ("http", self.config.http)] {
+        let mut bound = vec![("listen", self.settings.listen)];
+        for (name, address) in [("metrics.listen", self.settings.metrics.listen), ("http", self.settings.http)] {
             let Some(address) = address else { continue };
             if let Some((other, _)) = bound.iter().find(|(_, other)| overlap(address, *other)) {
                 let message = format!("{name} is {address}, but {other} uses that port; choose another port");
@@ -364,9 +342,9 @@ impl Layers<'_> {
         if !is_remote_allowed && !is_loopback(&listen) {
             let source = self.source(&["listen"]);
             self.problem(source, open("listen", &listen));
-        } else if !is_remote_allowed && advertised && !is_loopback(&self.config.settings.advertise) {
+        } else if !is_remote_allowed && advertised && !is_loopback(&self.settings.advertise) {
             let source = self.source(&["advertise"]);
-            let message = open("advertise", &self.config.settings.advertise);
+            let message = open("advertise", &self.settings.advertise);
             self.problem(source, message);
         } else if !advertised && !is_advertisable(&listen) {
             let source = self.source(&["listen"]);

@@ -22,59 +22,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use forming::FormingSettings;
-pub(crate) use layers::{Given, load_with_given};
+pub(crate) use layers::Given;
 pub use layers::{Sources, load};
 pub(crate) use security::{Auth, SecuritySettings};
 pub(crate) use table::is_zone;
 pub(crate) use table::{Kind, is_advertisable};
 pub use table::{SETTINGS, Setting};
 
-/// All settings of a node. New settings go here, because programs construct [`Settings`] by naming its fields.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Config {
-    /// The settings for addresses, storage, timing and resources.
-    pub settings: Settings,
-    /// The settings for TLS and authentication.
-    pub security: SecuritySettings,
-    /// The settings for forming and rejoining a cluster without an operator.
-    pub forming: FormingSettings,
-    /// Whether the cluster splits shards by itself while this node leads its control group.
-    pub auto_split: bool,
-    /// Whether the leaders stay spread whatever the load, while this node leads the control group.
-    pub spread_leaders: bool,
-    /// The zone whose nodes lead the shards while they are fit to.
-    pub leader_zone: Option<String>,
-    /// The downtime after which a node's replicas are rebuilt elsewhere while this node leads the control group. Zero
-    /// means never.
-    pub repair_after: Duration,
-    /// The address that serves the HTTP API, or `None` if it is off.
-    pub http: Option<SocketAddr>,
-    /// Whether the sampled log of denials includes the key.
-    pub log_denied_keys: bool,
-    /// The settings that were given, with their sources, for diagnostics. The caller of `load_with_given` sets this.
-    pub given: Vec<Given>,
-}
-
-impl From<Settings> for Config {
-    /// Adds the defaults, which include no TLS.
-    fn from(settings: Settings) -> Config {
-        Config {
-            settings,
-            security: SecuritySettings::default(),
-            forming: FormingSettings::default(),
-            auto_split: true,
-            spread_leaders: false,
-            leader_zone: None,
-            repair_after: crate::caps::REPAIR_DELAY,
-            http: None,
-            log_denied_keys: false,
-            given: Vec::new(),
-        }
-    }
-}
-
-/// A node's settings for addresses, storage, timing and resources.
+/// All settings of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// The directory that holds this node's state. It must not be shared with another node.
@@ -108,6 +63,25 @@ pub struct Settings {
     pub metrics: MetricsSettings,
     /// Settings for diagnostic logging.
     pub logging: LoggingSettings,
+    /// The settings for TLS and authentication.
+    pub security: SecuritySettings,
+    /// The settings for forming and rejoining a cluster without an operator.
+    pub forming: FormingSettings,
+    /// Whether the cluster splits shards by itself while this node leads its control group.
+    pub auto_split: bool,
+    /// Whether the leaders stay spread whatever the load, while this node leads the control group.
+    pub spread_leaders: bool,
+    /// The zone whose nodes lead the shards while they are fit to.
+    pub leader_zone: Option<String>,
+    /// The downtime after which a node's replicas are rebuilt elsewhere while this node leads the control group. Zero
+    /// means never.
+    pub repair_after: Duration,
+    /// The address that serves the HTTP API, or `None` if it is off.
+    pub http: Option<SocketAddr>,
+    /// Whether the sampled log of denials includes the key.
+    pub log_denied_keys: bool,
+    /// The settings that were given, with their sources, in the order of [`SETTINGS`].
+    pub given: Vec<Given>,
 }
 
 /// Memory settings.
@@ -194,11 +168,10 @@ pub enum LogFormat {
 impl Settings {
     /// Returns the default settings with the given data directory.
     pub fn in_dir(data_dir: impl Into<PathBuf>) -> Settings {
-        let mut config = Config::from(Settings::blank());
+        let mut settings = Settings::blank();
         for setting in SETTINGS.iter().filter(|setting| !setting.default.is_empty()) {
-            setting.set(&mut config, setting.parse_text(setting.default).expect("every default is valid"));
+            setting.set(&mut settings, setting.parse_text(setting.default).expect("every default is valid"));
         }
-        let mut settings = config.settings;
         settings.data_dir = data_dir.into();
         settings.advertise = settings.listen.to_string();
         settings
@@ -226,6 +199,15 @@ impl Settings {
             checks: CheckSettings { queue: 0 },
             metrics: MetricsSettings { listen: None },
             logging: LoggingSettings { format: LogFormat::Text, level: String::new() },
+            security: SecuritySettings::default(),
+            forming: FormingSettings::default(),
+            auto_split: false,
+            spread_leaders: false,
+            leader_zone: None,
+            repair_after: Duration::ZERO,
+            http: None,
+            log_denied_keys: false,
+            given: Vec::new(),
         }
     }
 }

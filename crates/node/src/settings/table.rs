@@ -1,4 +1,4 @@
-//! The table of all settings. A new setting needs a field in [`Config`], a row here and a paragraph in
+//! The table of all settings. A new setting needs a field in [`Settings`], a row here and a paragraph in
 //! `deploy/node.toml`. A test checks that they agree.
 
 use std::net::{IpAddr, SocketAddr};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_core::text::escape;
 use quorate_http::embedded::Listen;
 
-use crate::settings::{Auth, Config, LogFormat, Sync};
+use crate::settings::{Auth, LogFormat, Settings, Sync};
 
 /// The definition of one setting.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub struct Setting {
     pub default: &'static str,
     /// The help text, shown by `--help` and in `docs/settings.md`.
     pub meaning: &'static str,
-    set: fn(&mut Config, Value),
+    set: fn(&mut Settings, Value),
 }
 
 /// The type and range of a setting's values.
@@ -54,7 +54,7 @@ pub const SETTINGS: &[Setting] = &[
         kind: Kind::Text("a path", |text| !text.is_empty()),
         default: "",
         meaning: "The directory for this node's state. It permanently belongs to one node of one cluster.",
-        set: |config, value| config.settings.data_dir = PathBuf::from(value.text()),
+        set: |settings, value| settings.data_dir = PathBuf::from(value.text()),
     },
     Setting {
         name: "listen",
@@ -62,8 +62,8 @@ pub const SETTINGS: &[Setting] = &[
         default: "127.0.0.1:7600",
         meaning: "The address to listen on for clients and other nodes. A non-loopback address needs certificates \
             or `insecure`.",
-        set: |config, value| {
-            config.settings.listen = value.text().parse().expect("the value was validated as a socket address")
+        set: |settings, value| {
+            settings.listen = value.text().parse().expect("the value was validated as a socket address")
         },
     },
     Setting {
@@ -71,7 +71,7 @@ pub const SETTINGS: &[Setting] = &[
         kind: Kind::Text("a host and a port, such as node-1.example.com:7600", is_advertisable),
         default: "",
         meaning: "The address others use to reach this node; defaults to `listen`.",
-        set: |config, value| config.settings.advertise = value.text(),
+        set: |settings, value| settings.advertise = value.text(),
     },
     Setting {
         name: "http",
@@ -81,8 +81,8 @@ pub const SETTINGS: &[Setting] = &[
         default: "off",
         meaning: "The address that serves the HTTP API; a bare port is on 127.0.0.1. A node with certificates serves \
             HTTPS, and callers send their own tokens. A non-loopback address needs certificates or `insecure`.",
-        set: |config, value| {
-            config.http = if let Ok(Listen::At(address)) = value.text().parse() { Some(address) } else { None }
+        set: |settings, value| {
+            settings.http = if let Ok(Listen::At(address)) = value.text().parse() { Some(address) } else { None }
         },
     },
     Setting {
@@ -90,7 +90,7 @@ pub const SETTINGS: &[Setting] = &[
         kind: Kind::Text("at most 64 letters, digits, - _ and .", is_zone),
         default: "",
         meaning: "The node's zone; a shard's replicas are spread over zones. Fixed once the node becomes a member.",
-        set: |config, value| config.settings.zone = value.text(),
+        set: |settings, value| settings.zone = value.text(),
     },
     Setting {
         name: "initial_members",
@@ -98,8 +98,8 @@ pub const SETTINGS: &[Setting] = &[
         default: "",
         meaning: "The advertised addresses of the nodes that form a new cluster once all of them run. A node that is \
             not listed, or that finds the cluster running, joins it. Give every node the same list.",
-        set: |config, value| {
-            config.forming.initial_members = value.text().split_terminator(',').map(str::to_owned).collect()
+        set: |settings, value| {
+            settings.forming.initial_members = value.text().split_terminator(',').map(str::to_owned).collect()
         },
     },
     Setting {
@@ -108,7 +108,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "",
         meaning: "The number of shards of the cluster that `initial_members` form. Defaults to one per initial member, \
             and at least 3. Ignored once the cluster exists.",
-        set: |config, value| config.forming.initial_shards = value.whole() as u32,
+        set: |settings, value| settings.forming.initial_shards = value.whole() as u32,
     },
     Setting {
         name: "initial_replicas",
@@ -116,14 +116,14 @@ pub const SETTINGS: &[Setting] = &[
         default: "",
         meaning: "The number of replicas per shard of that cluster. Defaults to 3, or fewer until there are enough \
             nodes. Ignored once the cluster exists.",
-        set: |config, value| config.forming.initial_replicas = value.whole() as u32,
+        set: |settings, value| settings.forming.initial_replicas = value.whole() as u32,
     },
     Setting {
         name: "auto_split",
         kind: Kind::Bool,
         default: "true",
         meaning: "Split shards when nodes join, and before a shard reaches its fixed limits. Give every node the same value.",
-        set: |config, value| config.auto_split = value.bool(),
+        set: |settings, value| settings.auto_split = value.bool(),
     },
     Setting {
         name: "spread_leaders",
@@ -131,7 +131,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "false",
         meaning: "Keep the shards' leaders spread over the nodes. If false, and every node holds every shard, one node leads \
             them all until it is saturated and spreading proves better. Give every node the same value.",
-        set: |config, value| config.spread_leaders = value.bool(),
+        set: |settings, value| settings.spread_leaders = value.bool(),
     },
     Setting {
         name: "leader_zone",
@@ -139,7 +139,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "",
         meaning: "The zone whose nodes lead the shards while they are fit to. Choose the zone of most callers, and give \
             every node the same value.",
-        set: |config, value| config.leader_zone = Some(value.text()).filter(|zone| !zone.is_empty()),
+        set: |settings, value| settings.leader_zone = Some(value.text()).filter(|zone| !zone.is_empty()),
     },
     Setting {
         name: "repair_after_ms",
@@ -148,7 +148,7 @@ pub const SETTINGS: &[Setting] = &[
         meaning: "Rebuild the replicas of a node on other nodes once it has been down for this many milliseconds; 0 turns \
             that off. Give every node \
             the same value.",
-        set: |config, value| config.repair_after = Duration::from_millis(value.whole()),
+        set: |settings, value| settings.repair_after = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "rejoin",
@@ -156,7 +156,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "false",
         meaning: "Let a node with an empty data directory replace the member that had its address, under a new ID, if \
             each of that member's groups has a majority without it. Needs `initial_members` or `join`.",
-        set: |config, value| config.forming.rejoin = value.bool(),
+        set: |settings, value| settings.forming.rejoin = value.bool(),
     },
     Setting {
         name: "expected_members",
@@ -164,8 +164,8 @@ pub const SETTINGS: &[Setting] = &[
         default: "",
         meaning: "For an orchestrator that reuses volumes: the nodes that should be members. With it, a removed node \
             deletes its data, and joins under a new ID once it starts with its own address in this list.",
-        set: |config, value| {
-            config.forming.expected_members = value.text().split_terminator(',').map(str::to_owned).collect()
+        set: |settings, value| {
+            settings.forming.expected_members = value.text().split_terminator(',').map(str::to_owned).collect()
         },
     },
     Setting {
@@ -174,7 +174,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "0",
         meaning: "For a node whose IP address changes when it restarts: how long DNS caches keep the previous one. For \
             that many milliseconds after it starts, the node is not ready, and leaves the leaderships to others.",
-        set: |config, value| config.forming.dns_cache = Duration::from_millis(value.whole()),
+        set: |settings, value| settings.forming.dns_cache = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "join",
@@ -183,7 +183,7 @@ pub const SETTINGS: &[Setting] = &[
         meaning: "Members of a running cluster to join. A node with an empty data directory joins through them and \
             gets a new ID. Ignored once the node is a member. With `initial_members`, these nodes too must answer \
             before a cluster is formed.",
-        set: |config, value| config.settings.join = value.text(),
+        set: |settings, value| settings.join = value.text(),
     },
     Setting {
         name: "insecure",
@@ -191,7 +191,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "false",
         meaning: "Allow non-loopback addresses without certificates, although traffic is then unencrypted and \
             unauthenticated.",
-        set: |config, value| config.settings.insecure = value.bool(),
+        set: |settings, value| settings.insecure = value.bool(),
     },
     Setting {
         name: "auth",
@@ -200,8 +200,8 @@ pub const SETTINGS: &[Setting] = &[
         meaning: "Whether callers must use TLS and authenticate. `optional` also serves plaintext and callers without \
             credentials, with all rights; use it only during a migration. Defaults to `required` if the node has \
             certificates.",
-        set: |config, value| {
-            config.security.auth = if value.text() == "optional" { Auth::Optional } else { Auth::Required }
+        set: |settings, value| {
+            settings.security.auth = if value.text() == "optional" { Auth::Optional } else { Auth::Required }
         },
     },
     Setting {
@@ -210,7 +210,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "1",
         meaning: "Threads that serve calls and Raft; the log and the control database have their own. One thread uses \
             the least CPU per check; more give more throughput.",
-        set: |config, value| config.settings.threads = value.whole() as usize,
+        set: |settings, value| settings.threads = value.whole() as usize,
     },
     Setting {
         name: "connections",
@@ -219,7 +219,7 @@ pub const SETTINGS: &[Setting] = &[
         meaning: "Maximum concurrent connections. One address may hold at most as many as remain free. At the limit, \
             clients are refused, but nodes and operators can still connect. Set it to at least 1.5 times the number \
             of client processes.",
-        set: |config, value| config.settings.connections = value.whole() as usize,
+        set: |settings, value| settings.connections = value.whole() as usize,
     },
     Setting {
         name: "tls.ca",
@@ -227,7 +227,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "",
         meaning: "The PEM file of the certificate authorities that the node trusts. The node reloads its three TLS \
             files when they change, and on SIGHUP.",
-        set: |config, value| config.security.tls.get_or_insert_default().ca = value.text().into(),
+        set: |settings, value| settings.security.tls.get_or_insert_default().ca = value.text().into(),
     },
     Setting {
         name: "tls.cert",
@@ -235,14 +235,14 @@ pub const SETTINGS: &[Setting] = &[
         default: "",
         meaning: "The PEM file of this node's certificate, followed by any intermediate certificates. It must be a \
             node certificate that covers the host in `advertise`.",
-        set: |config, value| config.security.tls.get_or_insert_default().cert = value.text().into(),
+        set: |settings, value| settings.security.tls.get_or_insert_default().cert = value.text().into(),
     },
     Setting {
         name: "tls.key",
         kind: Kind::Text("a path", |text| !text.is_empty()),
         default: "",
         meaning: "The PEM file of the certificate's private key.",
-        set: |config, value| config.security.tls.get_or_insert_default().key = value.text().into(),
+        set: |settings, value| settings.security.tls.get_or_insert_default().key = value.text().into(),
     },
     Setting {
         name: "memory.state_bytes",
@@ -251,7 +251,7 @@ pub const SETTINGS: &[Setting] = &[
         meaning: "Memory budget in bytes for this node's shard state: keys, sliding logs, reservations and cached \
             responses. It determines each shard's capacity. Use the same value on all nodes. Defaults to about half \
             of the machine's or container's memory.",
-        set: |config, value| config.settings.memory.state_bytes = Some(value.whole()),
+        set: |settings, value| settings.memory.state_bytes = Some(value.whole()),
     },
     Setting {
         name: "log.sync",
@@ -260,8 +260,8 @@ pub const SETTINGS: &[Setting] = &[
         meaning: "When to sync the log to disk: `always` before acknowledging, or at an `interval`. With `interval`, \
             the last interval's decisions are lost if all nodes that have them lose power. Killing a process loses \
             nothing, and votes are always synced.",
-        set: |config, value| {
-            config.settings.log.sync = if value.text() == "interval" { Sync::Interval } else { Sync::Always }
+        set: |settings, value| {
+            settings.log.sync = if value.text() == "interval" { Sync::Interval } else { Sync::Always }
         },
     },
     Setting {
@@ -269,7 +269,7 @@ pub const SETTINGS: &[Setting] = &[
         kind: Kind::Whole(1, 10_000),
         default: "10",
         meaning: "Milliseconds between log syncs if `log.sync` is `interval`.",
-        set: |config, value| config.settings.log.sync_interval = Duration::from_millis(value.whole()),
+        set: |settings, value| settings.log.sync_interval = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "log.segment_bytes",
@@ -277,7 +277,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "16777216",
         meaning: "Size of one log file in bytes. Each file is preallocated and is deleted as a whole. A restarting \
             node reads the newest file before it rejoins.",
-        set: |config, value| config.settings.log.segment_bytes = value.whole(),
+        set: |settings, value| settings.log.segment_bytes = value.whole(),
     },
     Setting {
         name: "snapshot.log_bytes",
@@ -285,14 +285,14 @@ pub const SETTINGS: &[Setting] = &[
         default: "67108864",
         meaning: "A shard takes a snapshot when its log has grown by this many bytes, or by the size of its state \
             (about 48 bytes per key) if that is larger. Each entry counts 1 KiB extra for its in-memory index.",
-        set: |config, value| config.settings.snapshot.log_bytes = value.whole(),
+        set: |settings, value| settings.snapshot.log_bytes = value.whole(),
     },
     Setting {
         name: "raft.heartbeat_ms",
         kind: Kind::Whole(10, 10_000),
         default: "100",
         meaning: "Milliseconds between an idle leader's heartbeats; at most a third of `raft.election_min_ms`.",
-        set: |config, value| config.settings.raft.heartbeat = Duration::from_millis(value.whole()),
+        set: |settings, value| settings.raft.heartbeat = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "raft.election_min_ms",
@@ -300,7 +300,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "300",
         meaning: "Minimum wait in milliseconds before a node starts an election. The wait begins once the leader has \
             been silent for `raft.election_max_ms`. It is skipped if the leader answers no call at all.",
-        set: |config, value| config.settings.raft.election_min = Duration::from_millis(value.whole()),
+        set: |settings, value| settings.raft.election_min = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "raft.election_max_ms",
@@ -308,7 +308,7 @@ pub const SETTINGS: &[Setting] = &[
         default: "700",
         meaning: "Maximum of that wait; each node picks a random value in between. Also, no node votes within this \
             time of hearing from a leader.",
-        set: |config, value| config.settings.raft.election_max = Duration::from_millis(value.whole()),
+        set: |settings, value| settings.raft.election_max = Duration::from_millis(value.whole()),
     },
     Setting {
         name: "checks.queue",
@@ -316,7 +316,7 @@ pub const SETTINGS: &[Setting] = &[
         kind: Kind::Whole(quorate_core::caps::COMMANDS_PER_FRAME as u64, 1 << 20),
         default: "16384",
         meaning: "Maximum commands queued per shard. Further checks fail at once with `overloaded`.",
-        set: |config, value| config.settings.checks.queue = value.whole() as usize,
+        set: |settings, value| settings.checks.queue = value.whole() as usize,
     },
     Setting {
         name: "metrics.listen",
@@ -325,15 +325,15 @@ pub const SETTINGS: &[Setting] = &[
         meaning: "The address that serves `GET /metrics` in OpenMetrics (Prometheus) format, and the probes `/livez` \
             and `/readyz`, in plaintext and without credentials; disabled unless set. A non-loopback address needs \
             certificates or `insecure`.",
-        set: |config, value| config.settings.metrics.listen = value.text().parse().ok(),
+        set: |settings, value| settings.metrics.listen = value.text().parse().ok(),
     },
     Setting {
         name: "logging.format",
         kind: Kind::Word(&["text", "json"]),
         default: "text",
         meaning: "Format of the log on standard error: lines of text, or one JSON object per line.",
-        set: |config, value| {
-            config.settings.logging.format = if value.text() == "json" { LogFormat::Json } else { LogFormat::Text }
+        set: |settings, value| {
+            settings.logging.format = if value.text() == "json" { LogFormat::Json } else { LogFormat::Text }
         },
     },
     Setting {
@@ -344,14 +344,14 @@ pub const SETTINGS: &[Setting] = &[
         ),
         default: "info",
         meaning: "Which events to log.",
-        set: |config, value| config.settings.logging.level = value.text(),
+        set: |settings, value| settings.logging.level = value.text(),
     },
     Setting {
         name: "logging.denied_keys",
         kind: Kind::Bool,
         default: "false",
         meaning: "Log the start of each key's run of denials, with the key. Keys may be personal data.",
-        set: |config, value| config.log_denied_keys = value.bool(),
+        set: |settings, value| settings.log_denied_keys = value.bool(),
     },
 ];
 
@@ -382,8 +382,8 @@ impl Setting {
     }
 
     /// Stores a validated value in `config`.
-    pub(super) fn set(&self, config: &mut Config, value: Value) {
-        (self.set)(config, value);
+    pub(super) fn set(&self, settings: &mut Settings, value: Value) {
+        (self.set)(settings, value);
     }
 }
 

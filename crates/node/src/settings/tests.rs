@@ -2,6 +2,11 @@
 
 use super::*;
 
+/// Loads the settings without the record of their sources.
+fn load_values(sources: &Sources) -> Result<Settings, super::problem::Problems> {
+    load(sources).map(|settings| Settings { given: Vec::new(), ..settings })
+}
+
 fn sources(file: &str, env: &[(&str, &str)], flags: &[(&'static str, &str)]) -> Sources {
     Sources {
         file: Some(("node.toml".into(), file.into())),
@@ -11,14 +16,14 @@ fn sources(file: &str, env: &[(&str, &str)], flags: &[(&'static str, &str)]) -> 
 }
 
 fn problems(file: &str, env: &[(&str, &str)], flags: &[(&'static str, &str)]) -> String {
-    load(&sources(file, env, flags)).expect_err("the settings must be rejected").to_string()
+    load_values(&sources(file, env, flags)).expect_err("the settings must be rejected").to_string()
 }
 
 #[test]
 fn precedence_is_flag_then_environment_then_file_then_default() {
     let file = "data_dir = \"f\"\nzone = \"file\"\nthreads = 2\n[raft]\nheartbeat_ms = 90\n";
     let env = [("QUORATE_ZONE", "env"), ("QUORATE_THREADS", "3"), ("HOME", "/root")];
-    let settings = load(&sources(file, &env, &[("zone", "flag")])).unwrap();
+    let settings = load_values(&sources(file, &env, &[("zone", "flag")])).unwrap();
     assert_eq!(settings.zone, "flag");
     assert_eq!(settings.threads, 3);
     assert_eq!(settings.raft.heartbeat, Duration::from_millis(90));
@@ -73,7 +78,7 @@ fn ordinary_spellings_mean_the_same_in_every_source() {
     let canonical = "data_dir = 'd'\njoin = 'a:1,b:2'\ninsecure = true\nconnections = 10000\n\
         memory.state_bytes = 4294967296\nlog.sync = 'interval'\nlog.segment_bytes = 512000000\n\
         raft.election_max_ms = 1500\nlogging.format = 'json'\nlogging.level = 'warn'\n";
-    let expected = load(&sources(canonical, &[], &[])).unwrap();
+    let expected = load_values(&sources(canonical, &[], &[])).unwrap();
     assert_eq!((expected.memory.state_bytes, expected.join.as_str()), (Some(4 << 30), "a:1,b:2"));
     let spelled = [
         ("data_dir", "d"),
@@ -87,22 +92,22 @@ fn ordinary_spellings_mean_the_same_in_every_source() {
         ("logging.format", "JSON"),
         ("logging.level", "WARNING"),
     ];
-    assert_eq!(load(&sources("", &[], &spelled)).unwrap(), expected);
+    assert_eq!(load_values(&sources("", &[], &spelled)).unwrap(), expected);
     let variable = |name: &str| SETTINGS.iter().find(|setting| setting.name == name).unwrap().env();
     let env = spelled.map(|(name, text)| (variable(name), text.to_owned())).to_vec();
-    assert_eq!(load(&Sources { env, ..Sources::default() }).unwrap(), expected);
+    assert_eq!(load_values(&Sources { env, ..Sources::default() }).unwrap(), expected);
     let quoted: String = spelled.map(|(name, text)| format!("{name} = '{text}'\n")).concat();
-    assert_eq!(load(&sources(&quoted, &[], &[])).unwrap(), expected);
+    assert_eq!(load_values(&sources(&quoted, &[], &[])).unwrap(), expected);
     let typed = canonical.replace("'a:1,b:2'", "['a:1', 'b:2']").replace("10000", "1e4").replace("1500", "1_500.0");
-    assert_eq!(load(&sources(&typed, &[], &[])).unwrap(), expected);
-    assert_eq!(load(&sources("data_dir = 'd'\njoin = []", &[], &[])).unwrap(), Settings::in_dir("d"));
+    assert_eq!(load_values(&sources(&typed, &[], &[])).unwrap(), expected);
+    assert_eq!(load_values(&sources("data_dir = 'd'\njoin = []", &[], &[])).unwrap(), Settings::in_dir("d"));
 }
 
 #[test]
 fn given_settings_are_listed_in_canonical_form() {
     let file = "data_dir = 'a\\\"b'\ninsecure = true\nraft.election_max_ms = 00:00:02";
     let flags = [("insecure", "n"), ("join", "http://[::1]:1,2 b:3,4")];
-    let (_, given) = load_with_given(&sources(file, &[("QUORATE_MEMORY_STATE_BYTES", "4gb")], &flags)).unwrap();
+    let given = load(&sources(file, &[("QUORATE_MEMORY_STATE_BYTES", "4gb")], &flags)).unwrap().given;
     let lines: Vec<String> = given.iter().map(|g| format!("{} {} {}", g.source, g.name, g.value)).collect();
     assert_eq!(
         lines,
@@ -114,7 +119,7 @@ fn given_settings_are_listed_in_canonical_form() {
             "node.toml:3 raft.election_max_ms 2000",
         ]
     );
-    assert!(load(&sources("data_dir = 'd'", &[], &[("insecure", "Y")])).unwrap().insecure);
+    assert!(load_values(&sources("data_dir = 'd'", &[], &[("insecure", "Y")])).unwrap().insecure);
     for join in ["7600", "7600,a:1", "a:1,0", "a:1,70000"] {
         assert!(problems("data_dir = 'd'", &[], &[("join", join)]).contains("it must be hosts and ports"), "{join}");
     }
@@ -185,7 +190,7 @@ fn metrics_need_a_port_of_their_own() {
         );
     }
     for metrics in ["127.0.0.2:7600", "127.0.0.1:7601"] {
-        let settings = load(&sources("data_dir = 'd'", &[], &flags(metrics))).unwrap();
+        let settings = load_values(&sources("data_dir = 'd'", &[], &flags(metrics))).unwrap();
         assert_eq!(settings.metrics.listen, metrics.parse().ok());
     }
 }
@@ -250,19 +255,19 @@ fn non_loopback_address_requires_insecure() {
     let message = problems("data_dir = \"d\"\nlisten = \"0.0.0.0:7600\"\n", &[], &[("insecure", "true")]);
     assert!(message.ends_with("set advertise to the host:port by which others reach this node"), "{message}");
     let file = "data_dir = \"d\"\nlisten = \"0.0.0.0:7600\"\nadvertise = \"node-1:7600\"\ninsecure = true\n";
-    assert_eq!(load(&sources(file, &[], &[])).unwrap().advertise, "node-1:7600");
+    assert_eq!(load_values(&sources(file, &[], &[])).unwrap().advertise, "node-1:7600");
     let message = problems("data_dir = \"d\"\n[metrics]\nlisten = \"0.0.0.0:7680\"\n", &[], &[]);
     assert!(message.starts_with("node.toml:3: metrics.listen is 0.0.0.0:7680, which is not loopback"), "{message}");
     for loopback in ["127.0.0.2:1", "[::1]:7600"] {
-        load(&sources("data_dir = \"d\"", &[("QUORATE_LISTEN", loopback)], &[])).unwrap();
+        load_values(&sources("data_dir = \"d\"", &[("QUORATE_LISTEN", loopback)], &[])).unwrap();
     }
 }
 
 #[test]
 fn http_is_off_by_default_and_follows_the_rules_of_listeners() {
     let http = |line: &str| {
-        let loaded = load_with_given(&sources(&format!("data_dir = 'd'\n{line}"), &[], &[]));
-        loaded.map(|(config, _)| config.http).map_err(|problems| problems.to_string())
+        let loaded = load(&sources(&format!("data_dir = 'd'\n{line}"), &[], &[]));
+        loaded.map(|settings| settings.http).map_err(|problems| problems.to_string())
     };
     for (line, address) in [
         ("", ""),
@@ -287,8 +292,7 @@ fn http_is_off_by_default_and_follows_the_rules_of_listeners() {
 #[test]
 fn certificates_require_authentication_and_need_no_insecure() {
     let file = "data_dir = 'd'\nlisten = '0.0.0.0:1'\nadvertise = 'a:1'\nmetrics.listen = '0.0.0.0:2'\ntls.ca = 'ca'";
-    let security =
-        |flags| load_with_given(&sources(file, &[("QUORATE_NODE_TLS_CERT", "my cert ")], flags)).unwrap().0.security;
+    let security = |flags| load(&sources(file, &[("QUORATE_NODE_TLS_CERT", "my cert ")], flags)).unwrap().security;
     assert_eq!(security(&[("tls.key", "key")]), SecuritySettings::new("ca", "my cert ", "key", Auth::Required));
     assert_eq!(security(&[("tls.key", "key"), ("auth", "Optional")]).auth, Auth::Optional);
 }
@@ -297,8 +301,8 @@ fn certificates_require_authentication_and_need_no_insecure() {
 fn client_variables_are_ignored() {
     let names = ["TLS_CA", "TLS_CERT", "TLS_KEY", "TOKEN", "TOKEN_FILE", "CONTEXT"];
     let env = names.map(|name| (format!("QUORATE_{name}"), "x".to_owned())).to_vec();
-    let (config, _) = load_with_given(&Sources { env, ..sources("data_dir = 'd'", &[], &[]) }).unwrap();
-    assert_eq!(config, Config::from(Settings::in_dir("d")));
+    let settings = load_values(&Sources { env, ..sources("data_dir = 'd'", &[], &[]) }).unwrap();
+    assert_eq!(settings, Settings::in_dir("d"));
 }
 
 #[test]
@@ -331,7 +335,7 @@ node.toml:4: raft.election_max_ms (300) must be more than raft.election_min_ms (
 
 #[test]
 fn data_dir_is_required() {
-    let message = load(&Sources::default()).unwrap_err().to_string();
+    let message = load_values(&Sources::default()).unwrap_err().to_string();
     assert!(message.starts_with("settings: data_dir is not set"), "{message}");
 }
 
@@ -342,7 +346,7 @@ fn kubernetes_service_variables_are_ignored() {
         ("QUORATE_PORT", "tcp://10.0.0.1:7600"),
         ("QUORATE_PORT_7600_TCP_ADDR", "x"),
     ];
-    load(&sources("data_dir = \"d\"", &env, &[])).unwrap();
+    load_values(&sources("data_dir = \"d\"", &env, &[])).unwrap();
 }
 
 #[test]
@@ -367,7 +371,11 @@ fn logging_level_must_be_a_valid_filter() {
         ("", false),
         ("a=b", false),
     ] {
-        assert_eq!(load(&sources("data_dir = \"d\"", &[], &[("logging.level", level)])).is_ok(), good, "{level}");
+        assert_eq!(
+            load_values(&sources("data_dir = \"d\"", &[], &[("logging.level", level)])).is_ok(),
+            good,
+            "{level}"
+        );
     }
 }
 
@@ -397,7 +405,8 @@ fn port_must_be_a_plain_number_in_range() {
 
 #[test]
 fn queue_must_hold_a_full_frame() {
-    let queue = |commands: usize| load(&sources("data_dir = \"d\"", &[], &[("checks.queue", &commands.to_string())]));
+    let queue =
+        |commands: usize| load_values(&sources("data_dir = \"d\"", &[], &[("checks.queue", &commands.to_string())]));
     assert_eq!(queue(quorate_core::caps::COMMANDS_PER_FRAME).unwrap().checks.queue, 1_024);
     assert!(queue(quorate_core::caps::COMMANDS_PER_FRAME - 1).is_err());
 }
@@ -405,10 +414,13 @@ fn queue_must_hold_a_full_frame() {
 #[test]
 fn forming_settings_are_read_and_checked_against_each_other() {
     let file = "data_dir = 'd'\ninitial_members = ['a:1', 'b:1', 'c:1']\ninitial_shards = 6\ninitial_replicas = 3";
-    let forming = load_with_given(&sources(file, &[("QUORATE_REJOIN", "true")], &[])).unwrap().0.forming;
+    let forming = load(&sources(file, &[("QUORATE_REJOIN", "true")], &[])).unwrap().forming;
     assert_eq!(forming.initial_members, ["a:1", "b:1", "c:1"]);
     assert_eq!((forming.initial_shards, forming.initial_replicas, forming.rejoin), (6, 3, true));
-    assert_eq!(load(&sources("data_dir = 'd'", &[("QUORATE_INITIAL_MEMBERS", "")], &[])), Ok(Settings::in_dir("d")));
+    assert_eq!(
+        load_values(&sources("data_dir = 'd'", &[("QUORATE_INITIAL_MEMBERS", "")], &[])),
+        Ok(Settings::in_dir("d"))
+    );
     let many = (1..=65).map(|port| format!("a:{port}")).collect::<Vec<_>>().join(",");
     let cases: [(&[(&'static str, &str)], &str); 8] = [
         (&[("initial_members", "a:1,A:1")], "twice; name each node once"),

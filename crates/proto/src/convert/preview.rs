@@ -18,7 +18,7 @@ const UNUSED_ANCHOR: &str = "the anchor can have no effect, because the plan nam
 pub fn preview_to_wire(shard: &Shard, now: Stamp, command: &Assign) -> Result<(v1::PlanChangeResult, bool), Refusal> {
     let before = shard.billing().subscription(now, command);
     let previous = Some(subscription_to_wire(&before));
-    let (preview, warning) = shard.billing().preview_with_warning(now, command);
+    let (preview, warning) = shard.billing().preview(now, command);
     let mut warnings = Vec::from_iter(warning.map(order_warning));
     match preview {
         Ok(preview) if adds_unused_anchor(shard.policy_defs(), command, &before, &preview.after) => {

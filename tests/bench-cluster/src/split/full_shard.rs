@@ -58,7 +58,7 @@ async fn measure(args: &Args, cluster: &Cluster, client: &Client) -> Result<(), 
     // A log is purged up to its second-newest snapshot. Without this one, the move could replay the log instead.
     timeout(START_TIMEOUT, Box::pin(cluster.snapshot())).await.map_err(|_| "the first snapshot timed out")??;
     sleep(SNAPSHOT_CHECK_INTERVAL).await;
-    let share = Budget::one_owner(Budget::IdempotencyKeys.cap());
+    let share = Budget::one_owner(Budget::IdempotencyKeys.cap_at(quorate_core::ShardVersion::NEWEST));
     let target = args.mib.map_or(share, |mib| share.min(mib << 20));
     let samples = Box::pin(records::fill(&cluster.admin, client, target, cluster.phase_timeout)).await?;
 

@@ -79,8 +79,8 @@ async fn assert_handlers_converge(cluster: &mut Cluster, admin: &Admin) {
 
     let late = admin.plan_sync("acme", PlanSync::new(None).with_revision(revision)).await;
     assert_eq!(late.expect_err("the revision is old").kind(), ErrorKind::StaleRevision);
-    let members = admin.plan_members(Some("pro"), None).await.expect("the members are listed").items;
-    assert_eq!(Vec::from_iter(members.iter().map(|member| &*member.key)), ["acme"]);
+    let members = admin.plan_subscriptions(Some("pro"), None).await.expect("the members are listed").items;
+    assert_eq!(Vec::from_iter(members.iter().flat_map(|member| &member.assignment).map(|it| &*it.key)), ["acme"]);
 }
 
 async fn assert_erasure_leaves_no_text(cluster: &Cluster, admin: &Admin) {

@@ -8,15 +8,17 @@ use futures::TryFutureExt as _;
 use futures::future::join_all;
 use quorate_client::admin::{Admin, UsageQuery};
 use quorate_client::limits::Limits;
-use quorate_client::{Anchor, Assignment, Client, limit};
+use quorate_client::{Anchor, Assignment, Client, PlanChange, limit};
 use quorate_core::{Calendar, Period, Stamp};
 use quorate_node::internals::clock::{Clock as _, SystemClock};
+use quorate_proto::v1::{self, plans_client::PlansClient};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::{FEW_SHARDS, apply};
 use quorate_tests::wait::{until, until_ok};
 use serde_json::json;
 
 use crate::backup::{quorate, restored};
+use crate::keys::Nodes;
 
 const PLANS: &str = r#"
 [[policy]]
@@ -79,7 +81,10 @@ async fn exported_totals_equal_the_grants_across_kills_a_split_and_a_restore() {
     let calendar = Calendar::new(Period::Month { starts_on: 1 }, "UTC").expect("UTC exists").anchored(anchor);
     let assignment =
         |number| Assignment::new(format!("key-{number}"), ["pro", "max"][number % 2]).with_anchor(Some(anchor));
-    admin.plan_assign_all(&Vec::from_iter((0..KEYS).map(assignment))).await.expect("the keys are assigned");
+    admin
+        .plan_change_all(&Vec::from_iter((0..KEYS).map(assignment).map(PlanChange::assign)))
+        .await
+        .expect("the keys are assigned");
 
     let limits = Client::builder().endpoints(cluster.endpoints()).limits().expect("the endpoints are valid");
     let (mut granted, is_over) = (Totals::new(), std::cell::Cell::new(false));
@@ -113,8 +118,8 @@ async fn exported_totals_equal_the_grants_across_kills_a_split_and_a_restore() {
     drop(cluster);
     let cluster = restored(1, &backup);
     assert_eq!(export(&cluster.admin()).await, granted);
-    let members = cluster.admin().plan_members(Some("pro"), None).await.expect("the members are listed").items;
-    assert_eq!((members.len(), members[0].anchor), (KEYS / 2, Some(anchor)));
+    let members = cluster.admin().plan_subscriptions(Some("pro"), None).await.expect("the members are listed").items;
+    assert_eq!((members.len(), members[0].assignment.as_ref().and_then(|it| it.anchor)), (KEYS / 2, Some(anchor)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -307,4 +312,18 @@ async fn import_with_an_ambiguous_anchor_column_changes_nothing() {
     for row in ["a,pro,2026-03-15T00:00:00,2096-", "b,pro,2026-03-16T00:00:00,,"] {
         shop.says("plan members -o csv", row);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn plain_grpc_calls_assign_and_unassign_a_key() {
+    let cluster = Cluster::start(1);
+    apply(&cluster.init(Some(1)).await, PLANS).await;
+    let mut plans = PlansClient::new(Nodes::new(&cluster.endpoints()).next_channel());
+    let assignment = v1::Assignment { key: "acme".into(), plan: "pro".into(), ..Default::default() };
+    let request = v1::PlanAssignRequest { assignments: vec![assignment.clone()], top_up: true };
+    let assigned = plans.assign(request).await.expect("the key is assigned").into_inner();
+    assert_eq!(assigned.changes, [v1::AssignmentChange { previous: None }]);
+    let request = v1::PlanUnassignRequest { keys: vec!["acme".into()] };
+    let unassigned = plans.unassign(request).await.expect("the key is unassigned").into_inner();
+    assert_eq!(unassigned.changes, [v1::AssignmentChange { previous: Some(assignment) }]);
 }

@@ -455,7 +455,7 @@ fn snapshot_in_the_subscriptions_fixture_has_its_totals_and_scheduled_changes() 
         |key| restored.billing().subscription(Stamp(0), &old_event(key)).scheduled.map(|next| next.at.0 / HOUR_US);
     assert_eq!([0, 3, 4].map(due), [Some(26), None, Some(30)]);
     assert_eq!(
-        restored.billing().preview(Stamp(0), &old_event(3)).expect_err("it is stale").reason(),
+        restored.billing().preview(Stamp(0), &old_event(3)).0.expect_err("it is stale").reason(),
         Some(reasons::Reason::StaleChange)
     );
 }
@@ -516,7 +516,7 @@ fn sign_up(key: usize) -> Assign {
 fn removals_in_their_fixture_keep_their_patterns() {
     let (_, restored) = verified(REMOVALS_FIXTURE);
     let is_canceled =
-        |key| restored.billing().preview(Stamp(9), &sign_up(key)).ok().map(|it| it.after.scheduled.is_some());
+        |key| restored.billing().preview(Stamp(9), &sign_up(key)).0.ok().map(|it| it.after.scheduled.is_some());
     assert_eq!([0, 1, 2, 3].map(is_canceled), [None, Some(false), Some(true), Some(true)]);
 }
 

@@ -36,7 +36,7 @@ fn example_config_lists_every_setting() {
     }
     assert!(found.is_empty(), "not settings: {found:?}");
     let settings = load(&Sources { file: Some(("node.toml".into(), example.clone())), ..Sources::default() }).unwrap();
-    assert_eq!(settings, Settings::in_dir("/var/lib/quorate"));
+    assert_eq!(Settings { given: Vec::new(), ..settings }, Settings::in_dir("/var/lib/quorate"));
 }
 
 /// systemd treats death by SIGHUP as a clean exit, and would not restart the node by default.

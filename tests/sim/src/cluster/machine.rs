@@ -10,7 +10,7 @@ use quorate_node::internals::disk::MemoryDisk;
 use quorate_node::internals::disk::memory::Faults;
 use quorate_node::internals::node::{Environment, MemberFile, Node};
 use quorate_node::internals::random::SeededRandom;
-use quorate_node::internals::settings::{self, Config, FormingSettings, Settings};
+use quorate_node::internals::settings::{self, FormingSettings, Settings};
 use quorate_node::internals::tls::NodeTls;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
@@ -176,11 +176,11 @@ impl NodeMachine {
 
     /// Boots the machine and starts a node on the current contents of its disk.
     pub fn start(&mut self, plan: &Plan) {
-        let mut config = Config::from(self.settings(plan));
-        config.forming = self.forming.clone();
-        config.auto_split = plan.splits;
-        config.spread_leaders = plan.spread_leaders;
-        config.repair_after = plan.repair_after.unwrap_or(config.repair_after);
+        let mut settings = self.settings(plan);
+        settings.forming = self.forming.clone();
+        settings.auto_split = plan.splits;
+        settings.spread_leaders = plan.spread_leaders;
+        settings.repair_after = plan.repair_after.unwrap_or(settings.repair_after);
         self.aged_log_end = AgedLogEnd::default();
         self.save_for_rollback();
         self.boots += 1;
@@ -225,7 +225,7 @@ impl NodeMachine {
                 memory: u64::MAX,
                 commands_version: release,
             };
-            let exit_reason = match Node::start(config, environment, NodeTls::default()).await {
+            let exit_reason = match Node::start(settings, environment, NodeTls::default()).await {
                 Err(why) => Exit::Failed(format!("startup failed: {why}")),
                 Ok(node) => {
                     shared.nodes.set(machine_id, Some(Arc::clone(&node)));

@@ -25,8 +25,6 @@ pub use self::explain::{Explanation, ForfeitReport, KeyReport, RecentDenial};
 pub use self::false_positive::Reported;
 pub use self::overrides::{KeyOverride, NewOverride, OverrideChange};
 pub use self::plans::{Page, Plan};
-#[cfg(feature = "testing")]
-pub(crate) use self::sync::read_and_sync;
 pub use self::time::TimeAdvance;
 pub use self::top::{TopKey, TopKeys, TopQuery};
 pub use self::unblock::Unblocked;

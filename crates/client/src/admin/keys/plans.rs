@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::Subscription;
-use quorate_core::{Assignment, Override};
+use quorate_core::{Assignment, Override, PlanChange, Subscription};
 use quorate_proto::{convert, rpc, v1};
 
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::admin::policies::malformed;
-use crate::caps;
 use crate::error::{Error, ErrorKind};
 
 /// A plan, with the number of its keys.
@@ -59,33 +57,7 @@ impl Admin {
     /// # Errors
     /// [`ErrorKind::NotFound`] if the plan does not exist.
     pub async fn plan_assign(&self, assignment: Assignment) -> Result<Option<Assignment>, Error> {
-        Ok(self.plan_assign_all(&[assignment]).await?.pop().flatten())
-    }
-
-    /// Like [`plan_assign`](Self::plan_assign), for any number of distinct keys. The results are in the same order.
-    ///
-    /// # Errors
-    /// Same as [`plan_assign`](Self::plan_assign). Some of the keys may have been assigned, and the call is safe to repeat.
-    pub async fn plan_assign_all(&self, assignments: &[Assignment]) -> Result<Vec<Option<Assignment>>, Error> {
-        let mut all = Vec::with_capacity(assignments.len());
-        for chunk in assignments.chunks(caps::OVERRIDES_PER_CALL) {
-            let assignments = chunk.iter().map(convert::assignment_to_wire).collect();
-            let request = v1::PlanAssignRequest { assignments, top_up: true };
-            let answer = self.call(Idempotency::Idempotent, request, rpc::plans::ASSIGN).await;
-            let answer = answer.map_err(|error| if all.is_empty() { error } else { error.charged(true) })?;
-            all.extend(previous(&answer, chunk.len())?);
-        }
-        Ok(all)
-    }
-
-    /// Ends a key's assignment, and returns it. The key keeps its usage.
-    ///
-    /// # Errors
-    /// Same as [`status`](Self::status).
-    pub async fn plan_unassign(&self, key: &str) -> Result<Option<Assignment>, Error> {
-        let request = v1::PlanUnassignRequest { keys: vec![key.to_owned()] };
-        let answer = self.call(Idempotency::Idempotent, request, rpc::plans::UNASSIGN).await?;
-        Ok(previous(&answer, 1)?.pop().flatten())
+        Ok(self.plan_change(PlanChange::assign(assignment)).await?.previous.assignment)
     }
 
     /// Returns the plans, in the order of their names.
@@ -106,17 +78,8 @@ impl Admin {
         answer?.plans.into_iter().map(plan).collect()
     }
 
-    /// Returns one page of the assignments, of one plan or of all. `page` is the previous page's [`next`](Page::next).
-    ///
-    /// # Errors
-    /// Same as [`plan_assign`](Self::plan_assign).
-    pub async fn plan_members(&self, plan: Option<&str>, page: Option<&str>) -> Result<Page<Assignment>, Error> {
-        let answer = self.members(plan, page, false).await?;
-        Ok(Page::new(answer.assignments.iter().map(from_wire).collect::<Result<_, _>>()?, answer.next_page_token))
-    }
-
-    /// Like [`plan_members`](Self::plan_members), with the scheduled changes, and with the keys that are only scheduled to
-    /// get the plan.
+    /// Returns one page of the keys that have a plan or are scheduled to get it, of one plan or of all. `page` is the
+    /// previous page's [`next`](Page::next).
     ///
     /// # Errors
     /// Same as [`plan_assign`](Self::plan_assign).
@@ -125,21 +88,12 @@ impl Admin {
         plan: Option<&str>,
         page: Option<&str>,
     ) -> Result<Page<Subscription>, Error> {
-        let answer = self.members(plan, page, true).await?;
+        let [plan, page_token] = [plan, page].map(|text| text.unwrap_or_default().to_owned());
+        let request = v1::PlanMembersRequest { plan, page_token, page_size: 0, with_scheduled: true };
+        let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::MEMBERS).await?;
         let all = answer.subscriptions.into_iter().chain(answer.assignments.into_iter().map(Into::into));
         let items = all.map(|wire| convert::subscription_from_wire(&wire).map_err(|it| malformed(&it)));
         Ok(Page::new(items.collect::<Result<_, _>>()?, answer.next_page_token))
-    }
-
-    async fn members(
-        &self,
-        plan: Option<&str>,
-        page: Option<&str>,
-        with_scheduled: bool,
-    ) -> Result<v1::PlanMembersResponse, Error> {
-        let [plan, page_token] = [plan, page].map(|text| text.unwrap_or_default().to_owned());
-        let request = v1::PlanMembersRequest { plan, page_token, page_size: 0, with_scheduled };
-        self.call(Idempotency::ReadOnly, request, rpc::plans::MEMBERS).await
     }
 }
 
@@ -149,12 +103,4 @@ pub(super) fn incomplete() -> Error {
 
 pub(super) fn from_wire(wire: &v1::Assignment) -> Result<Assignment, Error> {
     convert::assignment_from_wire(wire).map_err(|problem| malformed(&problem))
-}
-
-/// Returns the previous assignments of the `count` keys of a request.
-fn previous(answer: &v1::PlanAssignResponse, count: usize) -> Result<Vec<Option<Assignment>>, Error> {
-    if answer.changes.len() != count {
-        return Err(incomplete());
-    }
-    answer.changes.iter().map(|change| change.previous.as_ref().map(from_wire).transpose()).collect()
 }

@@ -33,9 +33,26 @@ impl Admin {
     pub async fn plan_sync_with<E: From<Error>, F: Future<Output = Result<PlanSync, E>>>(
         &self,
         key: &str,
-        read: impl FnMut() -> F,
+        mut read: impl FnMut() -> F,
     ) -> Result<PlanChangeResult, E> {
-        read_and_sync(|| self.plan_revision(key), read, |sync| self.plan_sync(key, sync)).await
+        let mut jitter = Jitter::seeded(SysRng.try_next_u64().unwrap_or_default());
+        let mut failures = 0;
+        // A sync whose answer was lost makes the revision of its own resend stale.
+        let mut may_have_applied = false;
+        loop {
+            let revision = self.plan_revision(key).await.map_err(|error| error.charged(may_have_applied))?;
+            let state = read().await?;
+            let error = match self.plan_sync(key, state.with_revision(revision)).await {
+                Ok(result) => return Ok(result),
+                Err(error) => error,
+            };
+            failures += 1;
+            may_have_applied |= error.may_have_charged();
+            if error.kind() != ErrorKind::StaleRevision || failures == caps::SYNC_ATTEMPTS {
+                return Err(error.charged(may_have_applied).into());
+            }
+            tokio::time::sleep(jitter.sync_backoff(failures)).await;
+        }
     }
 
     /// Returns a key's revision, for [`PlanSync::with_revision`]. Get it before reading the subscription.
@@ -71,37 +88,5 @@ impl Admin {
     async fn send_sync(&self, request: v1::PlanSyncRequest) -> Result<PlanChangeResult, Error> {
         let idempotency = if request.dry_run { Idempotency::ReadOnly } else { Idempotency::Idempotent };
         PlanChangeResult::from_wire(self.call(idempotency, request, rpc::plans::SYNC).await?)
-    }
-}
-
-/// Runs the loop of [`Admin::plan_sync_with`], on a real or a fake cluster.
-pub(crate) async fn read_and_sync<E, R, F, S>(
-    get_revision: impl Fn() -> R,
-    mut read: impl FnMut() -> F,
-    sync: impl Fn(PlanSync) -> S,
-) -> Result<PlanChangeResult, E>
-where
-    E: From<Error>,
-    R: Future<Output = Result<Revision, Error>>,
-    F: Future<Output = Result<PlanSync, E>>,
-    S: Future<Output = Result<PlanChangeResult, Error>>,
-{
-    let mut jitter = Jitter::seeded(SysRng.try_next_u64().unwrap_or_default());
-    let mut failures = 0;
-    // A sync whose answer was lost makes the revision of its own resend stale.
-    let mut may_have_applied = false;
-    loop {
-        let revision = get_revision().await.map_err(|error| error.charged(may_have_applied))?;
-        let state = read().await?;
-        let error = match sync(state.with_revision(revision)).await {
-            Ok(result) => return Ok(result),
-            Err(error) => error,
-        };
-        failures += 1;
-        may_have_applied |= error.may_have_charged();
-        if error.kind() != ErrorKind::StaleRevision || failures == caps::SYNC_ATTEMPTS {
-            return Err(error.charged(may_have_applied).into());
-        }
-        tokio::time::sleep(jitter.sync_backoff(failures)).await;
     }
 }

@@ -24,7 +24,7 @@ pub(super) enum Path {
     Unary,
 }
 
-/// What may have reached the cluster under an ID before the next attempt.
+/// The earlier attempts that may have reached the cluster under an ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Earlier {
     None,

@@ -29,8 +29,8 @@ use tokio::sync::watch;
 use self::state::{ClusterState, NODES, initial_leader};
 use super::clock::Clock;
 use super::fake_shard::{Forced, KeyCounters};
-use crate::admin::{Admin, NewOverride};
-use crate::error::{Error, ErrorKind};
+use crate::admin::Admin;
+use crate::error::Error;
 
 pub use self::state::address;
 pub use super::outcome::FrameOutcome;
@@ -77,50 +77,11 @@ impl Nodes {
 
     /// Makes an admin call at once, whatever faults are injected. A listing has one page.
     ///
-    /// If the call's `policy` does not exist, the error is `UnknownPolicy`, where `Admin` reports `NotFound`.
-    pub(super) fn direct<T>(
-        &self,
-        policy: Option<&str>,
-        call: impl AsyncFnOnce(Admin) -> Result<T, Error>,
-    ) -> Result<T, Error> {
+    /// # Errors
+    /// Returns the error of `call`.
+    pub fn direct<T>(&self, call: impl AsyncFnOnce(Admin) -> Result<T, Error>) -> Result<T, Error> {
         let admin = Admin::fake(Vec::new(), Nodes { is_direct: true, ..self.clone() });
-        call(admin).now_or_never().expect("a direct call never waits").map_err(|error| match policy {
-            Some(name) if error.kind() == ErrorKind::NotFound && self.lock().policy(name).is_none() => {
-                Error::unknown_policy(name)
-            }
-            _ => error,
-        })
-    }
-
-    /// Sets a key's override, and tops up a token bucket whose capacity grows.
-    ///
-    /// # Errors
-    /// Fails if the policy does not exist or the override is invalid.
-    pub fn set_override(&self, new: NewOverride) -> Result<(), Error> {
-        self.direct(Some(&new.policy.clone()), async |admin| admin.override_set(new).await).map(drop)
-    }
-
-    /// Removes a key's override, and returns whether it had one.
-    ///
-    /// # Errors
-    /// Fails if the policy does not exist.
-    pub fn remove_override(&self, policy: &str, key: &str) -> Result<bool, Error> {
-        self.direct(Some(policy), async |admin| admin.override_remove(policy, key).await)
-    }
-
-    /// Fails if all nodes are down, a shard has no leader, or requests are being held.
-    pub(crate) fn ensure_available(&self) -> Result<(), Error> {
-        let state = self.lock();
-        let (kind, problem) = if (1..=NODES).all(|node| state.down.contains(&node)) {
-            (ErrorKind::Unavailable, "no node is reachable")
-        } else if state.shards.values().any(|fake_shard| fake_shard.leader == 0) {
-            (ErrorKind::Unavailable, "a shard has no leader")
-        } else if state.held.is_some() {
-            (ErrorKind::Deadline, "the cluster does not respond")
-        } else {
-            return Ok(());
-        };
-        Err(Error::new(kind, format!("{problem}; nothing was changed")).charged(false))
+        call(admin).now_or_never().expect("a direct call never waits")
     }
 
     /// Replaces the policy set on all shards and notifies the clients. IDs are assigned as in a real cluster: an

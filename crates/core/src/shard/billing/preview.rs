@@ -100,16 +100,8 @@ impl Billing<'_> {
     }
 
     /// Returns what `command` would do at `stamp` (or at the shard's time, if later), or why it would be refused.
-    pub fn preview(self, stamp: Stamp, command: &Assign) -> Result<AssignPreview, Refusal> {
-        self.preview_with_warning(stamp, command).0
-    }
-
-    /// Like [`preview`](Self::preview), with the warning, if any, about the command's order. A refused command can have one too.
-    pub fn preview_with_warning(
-        self,
-        stamp: Stamp,
-        command: &Assign,
-    ) -> (Result<AssignPreview, Refusal>, Option<OrderWarning>) {
+    /// Either may come with a warning about the command's order.
+    pub fn preview(self, stamp: Stamp, command: &Assign) -> (Result<AssignPreview, Refusal>, Option<OrderWarning>) {
         let t = self.shard.time_at(stamp);
         let before = self.shard.member_at(command, t);
         let after = self.shard.member_after(command, &before, t);

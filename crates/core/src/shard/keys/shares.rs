@@ -53,14 +53,7 @@ impl Budget {
         held + held.div_ceil(HELD_PER_FREE)
     }
 
-    /// Returns the most that one shard may hold, however much memory its nodes have.
-    #[doc(hidden)]
-    pub fn cap(self) -> u64 {
-        self.cap_at(ShardVersion::NEWEST)
-    }
-
-    /// Like [`cap`](Self::cap), for a shard at `version`.
-    #[doc(hidden)]
+    /// Returns the most that one shard at `version` may hold, however much memory its nodes have.
     pub fn cap_at(self, version: ShardVersion) -> u64 {
         match self {
             Budget::Keys => caps::KEYS,

@@ -69,7 +69,7 @@ async fn reports_are_recorded_in_full_and_refusals_add_no_debt() {
     for _ in 0..100 {
         service.expect(&[("k=a,+0", "OVER_LIMIT over"), ("k=a", "OVER_LIMIT over")]).await;
     }
-    assert_eq!(service.cluster.recorded_usage("wallet", "a").unwrap()[0].used, 14);
+    assert_eq!(service.cluster.admin().usage_get("wallet", "a").await.unwrap()[0].used, 14);
 }
 
 #[tokio::test]
@@ -181,7 +181,7 @@ async fn reports_stop_a_caller_under_a_local_share() {
 async fn policy_in_shadow_mode_records_each_report_once() {
     let service = service("policy: watched, key_from: k, past_use: true", None).await;
     service.expect(&[("x7 k=a", "OK 3"), ("x7 k=a", "OK 0"), ("k=a,+7", "OK 0")]).await;
-    assert_eq!(service.cluster.recorded_usage("watched", "a").unwrap()[0].used, 21);
+    assert_eq!(service.cluster.admin().usage_get("watched", "a").await.unwrap()[0].used, 21);
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ const PAID: &str = "
 async fn only_past_use_is_charged_despite_a_denial() {
     let service = Service::new(PAID).await;
     service.apply(WALLET).await;
-    service.cluster.change_credits("wallet", CreditChange::add("a", "order", 10)).unwrap();
+    service.cluster.admin().credits_change("wallet", CreditChange::add("a", "order", 10)).await.unwrap();
     for (descriptors, answer, balance) in [
         ("price=a,+11", "OVER_LIMIT over", 10),
         ("price=a,+4 one=1", "OK 6 0", 6),
@@ -27,7 +27,7 @@ async fn only_past_use_is_charged_despite_a_denial() {
         ("used=a,+0", "OVER_LIMIT over", -3),
     ] {
         assert_eq!(service.ask(descriptors).await, answer);
-        assert_eq!(service.cluster.credits("wallet", "a").unwrap().balance, balance, "{descriptors}");
+        assert_eq!(service.cluster.admin().credits_get("wallet", "a").await.unwrap().balance, balance, "{descriptors}");
     }
     assert!(service.response("price=a").await.response_headers_to_add.is_empty(), "no wait ends the denial");
 }
@@ -35,14 +35,18 @@ async fn only_past_use_is_charged_despite_a_denial() {
 async fn assert_answers(steps: &[(&str, &str, i64)]) {
     let service = Service::new(PAID).await;
     service.apply(WALLET).await;
-    service.cluster.change_credits("wallet", CreditChange::add("a", "order", 10)).unwrap();
+    service.cluster.admin().credits_change("wallet", CreditChange::add("a", "order", 10)).await.unwrap();
     for (descriptors, answer, balance) in steps {
         if *descriptors == "top up" {
-            service.cluster.change_credits("wallet", CreditChange::add("a", "more", 5)).unwrap();
+            service.cluster.admin().credits_change("wallet", CreditChange::add("a", "more", 5)).await.unwrap();
         } else {
             assert_eq!(service.ask(descriptors).await, *answer, "{descriptors}");
         }
-        assert_eq!(service.cluster.credits("wallet", "a").unwrap().balance, *balance, "{descriptors}");
+        assert_eq!(
+            service.cluster.admin().credits_get("wallet", "a").await.unwrap().balance,
+            *balance,
+            "{descriptors}"
+        );
     }
 }
 
@@ -70,7 +74,7 @@ async fn shadow_rule_counts_within_the_allowance() {
     );
     let service = Service::new(&rules).await;
     service.apply(&WALLET.replace("limit = 0", "limit = 20")).await;
-    service.cluster.change_credits("wallet", CreditChange::add("a", "order", 10)).unwrap();
+    service.cluster.admin().credits_change("wallet", CreditChange::add("a", "order", 10)).await.unwrap();
     service
         .expect(&[
             ("trial=a,+4 one=1", "OK 26 0"),
@@ -82,8 +86,8 @@ async fn shadow_rule_counts_within_the_allowance() {
         ])
         .await;
     futures::future::join_all((0..20).map(|_| service.ask("late=a,+3"))).await;
-    let used = service.cluster.recorded_usage("wallet", "a").unwrap()[0].used;
-    assert_eq!((used, service.cluster.credits("wallet", "a").unwrap().balance), (20, 10));
+    let used = service.cluster.admin().usage_get("wallet", "a").await.unwrap()[0].used;
+    assert_eq!((used, service.cluster.admin().credits_get("wallet", "a").await.unwrap().balance), (20, 10));
     let warnings = service.rls.survey().unwrap().warnings;
     assert!(warnings.len() == 1 && warnings[0].contains("d.yaml:10: policy \"wallet\" has credits"), "{warnings:?}");
 }
@@ -93,9 +97,9 @@ async fn gateway_that_does_not_know_the_policy_yet_spends_no_credits_by_mistake(
     for descriptors in ["trial=a,+4", "price=a,+4 one=1,+2"] {
         let service = Service::new(PAID).await;
         service.cluster.apply_toml(WALLET).unwrap();
-        service.cluster.change_credits("wallet", CreditChange::add("a", "order", 10)).unwrap();
+        service.cluster.admin().credits_change("wallet", CreditChange::add("a", "order", 10)).await.unwrap();
         assert!(service.rls.0.client.policy_defs().named("wallet").is_none());
         service.ask(descriptors).await;
-        assert_eq!(service.cluster.credits("wallet", "a").unwrap().balance, 10, "{descriptors}");
+        assert_eq!(service.cluster.admin().credits_get("wallet", "a").await.unwrap().balance, 10, "{descriptors}");
     }
 }

@@ -24,28 +24,28 @@ async fn start() -> Service {
     service
 }
 
-fn total(service: &Service, key: &str) -> u64 {
-    service.cluster.recorded_usage("monthly", key).unwrap().iter().map(|window| window.used).sum()
+async fn total(service: &Service, key: &str) -> u64 {
+    service.cluster.admin().usage_get("monthly", key).await.unwrap().iter().map(|window| window.used).sum()
 }
 
 #[tokio::test]
 async fn plain_value_has_the_plan_and_total_of_its_key() {
     let service = start().await;
     for key in ["acme", "{auth0|7}=50%é", &"k".repeat(1024)] {
-        service.cluster.assign(Assignment::new(key, "pro")).unwrap();
+        service.cluster.admin().plan_assign(Assignment::new(key, "pro")).await.unwrap();
         assert_eq!(service.ask(&format!("customer={key}")).await, "OK 999");
         assert_eq!(service.ask(&format!("customer={key},path=/a")).await, "OK 998");
-        assert_eq!(total(&service, key), 2);
+        assert_eq!(total(&service, key).await, 2);
     }
     assert_eq!(service.ask("whole=acme").await, "OK 1");
-    assert_eq!(total(&service, "p|d|whole=acme"), 1);
+    assert_eq!(total(&service, "p|d|whole=acme").await, 1);
 }
 
 #[tokio::test]
 async fn value_that_cannot_be_a_key_is_still_limited() {
     let (service, long) = (start().await, "k".repeat(1025));
     assert_eq!(service.ask(&format!("customer= customer={long}")).await, "OK 1 1");
-    assert_eq!([total(&service, "p|d|customer="), total(&service, &bound_key(long))], [1, 1]);
+    assert_eq!([total(&service, "p|d|customer=").await, total(&service, &bound_key(long)).await], [1, 1]);
 }
 
 #[tokio::test]
@@ -60,5 +60,5 @@ async fn request_that_meets_several_rules_is_billed_once() {
         ("customer=b,+1 customer=b,path=/,+1", "OK 1 0"),
     ];
     service.expect(&calls).await;
-    assert_eq!([total(&service, "a"), total(&service, "b")], [2, 2]);
+    assert_eq!([total(&service, "a").await, total(&service, "b").await], [2, 2]);
 }

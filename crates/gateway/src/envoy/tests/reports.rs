@@ -23,7 +23,7 @@ async fn start(more: &str) -> Service {
 async fn total(service: &Service) -> u64 {
     service.rls.finish(caps::REPORT_TIMEOUT).await;
     assert_eq!(service.rls.queued_reports(), 0);
-    service.cluster.recorded_usage("monthly", "a").unwrap().iter().map(|window| window.used).sum()
+    service.cluster.admin().usage_get("monthly", "a").await.unwrap().iter().map(|window| window.used).sum()
 }
 
 #[tokio::test(start_paused = true)]
@@ -73,7 +73,8 @@ async fn reports_at_the_default_cost_outlast_an_outage_beside_other_descriptors(
         sleep(OUTAGE).await;
         service.cluster.set_unavailable(false);
         assert_eq!(total(&service).await, 5, "{more}");
-        let recorded = ["b", "c"].map(|key| service.cluster.recorded_usage("monthly", key).unwrap());
+        let usage = async |key| service.cluster.admin().usage_get("monthly", key).await.unwrap();
+        let recorded = [usage("b").await, usage("c").await];
         assert_eq!(recorded.map(|windows| windows.iter().map(|window| window.used).sum::<u64>()), [6, 0], "{more}");
     }
 }

@@ -255,7 +255,7 @@ async fn reservation_is_denied_if_its_slot_is_later_than_the_header_allows() {
 #[tokio::test(start_paused = true)]
 async fn decision_has_the_balance_and_the_reason() {
     let (fake, api) = start();
-    fake.nodes.change_credits("wallet", CreditChange::add("acme", "order", 10)).unwrap();
+    fake.nodes.admin().credits_change("wallet", CreditChange::add("acme", "order", 10)).await.unwrap();
     for (status, reason) in [(200, Value::Null), (429, json!("credits"))] {
         let answer = post(&api, "/v1/check", &[], json!({ "policy": "wallet", "key": "acme", "cost": 7 })).await;
         assert_eq!((answer.status, answer.headers.get("retry-after")), (status, None));

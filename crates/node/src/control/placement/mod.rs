@@ -76,7 +76,7 @@ pub(crate) enum Step {
 
 /// Returns the steps to execute next, or an empty list if the cluster is balanced. They follow `ranking`, and give no
 /// leadership to a node that `backoff` still holds back.
-pub(crate) fn next_with_backoff(
+pub(crate) fn next_steps(
     state: &ControlState,
     status: &v1::ClusterStatusResponse,
     backoff: &CrashBackoff,

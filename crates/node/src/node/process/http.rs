@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 use crate::node::Node;
 use crate::node::failure::Failure;
 use crate::services::Cluster as _;
-use crate::settings::{Config, Settings};
+use crate::settings::Settings;
 use crate::tls::NodeTls;
 use crate::{caps, server};
 
@@ -19,11 +19,11 @@ pub(super) struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    pub(super) fn new(config: &Config) -> Result<ConnectionLimits, Failure> {
-        if config.http.is_none() {
-            return Ok(ConnectionLimits { grpc: server::connection_limit(&config.settings)?, http: 0 });
+    pub(super) fn new(settings: &Settings) -> Result<ConnectionLimits, Failure> {
+        if settings.http.is_none() {
+            return Ok(ConnectionLimits { grpc: server::connection_limit(settings)?, http: 0 });
         }
-        let both = Settings { connections: 2 * config.settings.connections, ..config.settings.clone() };
+        let both = Settings { connections: 2 * settings.connections, ..settings.clone() };
         let files = server::connection_limit(&both)?;
         // The last quarter is for the connections from the API to the nodes.
         Ok(ConnectionLimits { grpc: (files / 2).max(caps::CONNECTIONS_MIN), http: files / 4 })

@@ -35,7 +35,7 @@ use super::readiness::Stage;
 use crate::clock::Wall;
 use crate::disk::{Disk, ignore_not_found};
 use crate::raft::runtime::align_timers;
-use crate::settings::{Config, Settings};
+use crate::settings::Settings;
 use crate::tls::NodeTls;
 use crate::{caps, memory, metrics, server};
 
@@ -50,36 +50,22 @@ enum ListenError {
 
 /// Runs a node until it is asked to stop. Call this at most once per process.
 ///
-/// `env` receives the real [`Environment`] and may replace some of its components.
+/// The caller loads `tls`, so that it can drop its privileges afterward. `env` receives the real [`Environment`],
+/// and may replace some of its components.
 ///
 /// # Errors
 ///
 /// Returns the cause and a remedy if the node cannot start, fails, is removed from its cluster, or does not stop in
 /// time.
-pub fn run(settings: Settings, env: impl FnOnce(Environment) -> Environment) -> Result<(), Failure> {
-    run_boxed(settings.into(), NodeTls::default(), Box::new(env))
-}
-
-/// Like [`run`], with all settings. `tls` comes from [`NodeTls::load`] for `config`; the caller loads it, so that it
-/// can drop its privileges afterward.
-///
-/// # Errors
-///
-/// Fails in the same cases as [`run`].
-pub(crate) fn run_with_tls(
-    config: Config,
-    tls: NodeTls,
-    env: impl FnOnce(Environment) -> Environment,
-) -> Result<(), Failure> {
-    run_boxed(config, tls, Box::new(env))
+pub fn run(settings: Settings, tls: NodeTls, env: impl FnOnce(Environment) -> Environment) -> Result<(), Failure> {
+    run_boxed(settings, tls, Box::new(env))
 }
 
 /// A function that may replace components of the real [`Environment`].
 type Customize<'a> = Box<dyn FnOnce(Environment) -> Environment + 'a>;
 
 /// Does the work of [`run`]. It is not generic, so that the calling crate does not compile the whole node again.
-fn run_boxed(config: Config, tls: NodeTls, env: Customize<'_>) -> Result<(), Failure> {
-    let settings = &config.settings;
+fn run_boxed(settings: Settings, tls: NodeTls, env: Customize<'_>) -> Result<(), Failure> {
     let log_filter = logging::init(&settings.logging);
     align_timers(settings.raft.heartbeat.mul_f64(caps::TIMER_TICK_PER_HEARTBEAT));
     let mut builder = match settings.threads {
@@ -88,10 +74,10 @@ fn run_boxed(config: Config, tls: NodeTls, env: Customize<'_>) -> Result<(), Fai
     };
     let runtime = builder.worker_threads(settings.threads).enable_all().build();
     let runtime = runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
-    let (data_dir, may_return) = (settings.data_dir.clone(), !config.forming.expected_members.is_empty());
+    let (data_dir, may_return) = (settings.data_dir.clone(), !settings.forming.expected_members.is_empty());
     // This keeps the data directory locked after the node has stopped.
     let mut disk = None;
-    let mut done = runtime.block_on(serve(config, tls, env, &log_filter, &mut disk));
+    let mut done = runtime.block_on(serve(settings, tls, env, &log_filter, &mut disk));
     // After a failure or an abandoned startup, the groups end with the runtime.
     log_filter.activate();
     // Any remaining tasks have no responses left to send, so do not wait long for them.
@@ -109,16 +95,15 @@ fn run_boxed(config: Config, tls: NodeTls, env: Customize<'_>) -> Result<(), Fai
 }
 
 async fn serve(
-    config: Config,
+    settings: Settings,
     tls: NodeTls,
     customize: Customize<'_>,
     log_filter: &ShutdownFilter,
     disk: &mut Option<Disk>,
 ) -> Result<(), Failure> {
-    let settings = &config.settings;
     let listen = |kind| signal(kind).map_err(|error| format!("cannot listen for signals: {error}"));
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
-    if let Some(files) = &config.security.tls {
+    if let Some(files) = &settings.security.tls {
         certificates::warn_of_exposed_key(&files.key);
     }
     certificates::start_reloading(&tls, listen(SignalKind::hangup())?);
@@ -129,25 +114,25 @@ async fn serve(
         }
     };
     let mut stop_signal = std::pin::pin!(stop_signal);
-    let connection_limits = http::ConnectionLimits::new(&config)?;
+    let connection_limits = http::ConnectionLimits::new(&settings)?;
     let listener = listen_on("listen", settings.listen).map_err(|error| error.to_string())?;
     let metrics_listener = match settings.metrics.listen {
         Some(address) => Some(listen_on("metrics.listen", address).map_err(|error| error.to_string())?),
         None => None,
     };
-    let http_listener = match config.http {
+    let http_listener = match settings.http {
         Some(address) => Some(listen_on("http", address).map_err(|error| error.to_string())?),
         None => None,
     };
     let env = Environment::real(&settings.data_dir).await.map_err(|error| error.to_string())?;
     *disk = Some(env.disk.clone());
     let (own, others): (Vec<&str>, Vec<&str>) =
-        config.forming.expected_members.iter().map(String::as_str).partition(|one| is_same(one, &settings.advertise));
-    let mut node_config = config.clone();
+        settings.forming.expected_members.iter().map(String::as_str).partition(|one| is_same(one, &settings.advertise));
+    let mut node_settings = settings.clone();
     // This blocks, but nothing is served yet.
     if removed::reuse(&settings.data_dir, !own.is_empty() && !others.is_empty())? {
         // Its cluster exists, so the node must not form another while these members are unreachable.
-        node_config.settings.join = [&others[..], &[settings.join.as_str()]].concat().join(",");
+        node_settings.join = [&others[..], &[settings.join.as_str()]].concat().join(",");
     }
     let env = customize(env.with_tls(tls.clone()));
     let metrics_node = Arc::new(OnceLock::<Weak<Node>>::new());
@@ -160,10 +145,10 @@ async fn serve(
         supported_cluster_version = env.commands_version,
         "starting"
     );
-    memory::warn_of_shortfall(settings, env.memory);
+    memory::warn_of_shortfall(&settings, env.memory);
     task::spawn(memory::release_freed());
     let node = tokio::select! {
-        node = Node::start(node_config, env, tls.clone()) => node?,
+        node = Node::start(node_settings, env, tls.clone()) => node?,
         // Startup can wait indefinitely for free disk space. No request has been answered yet, so it is safe to
         // abandon.
         () = &mut stop_signal => {
@@ -171,11 +156,10 @@ async fn serve(
             return Ok(());
         }
     };
-    node.ingress().log_denied_keys(config.log_denied_keys);
-    if config.log_denied_keys {
+    node.ingress().log_denied_keys(settings.log_denied_keys);
+    if settings.log_denied_keys {
         task::spawn(report_omitted_denials(Arc::downgrade(&node)));
     }
-    node.record_settings(&config.given);
     task::spawn(load::measure(Arc::downgrade(&node), settings.threads));
     task::spawn(metrics::measure_steps(settings.threads, crate::raft::runtime::until_tick));
     let _ = metrics_node.set(Arc::downgrade(&node));
@@ -186,7 +170,7 @@ async fn serve(
     };
     let mut server_task = task::spawn(node.serve(listener, connection_limits.grpc, stopped));
     let api =
-        http_listener.map(|listener| http::serve(listener, &node, settings, &tls, &connection_limits)).transpose()?;
+        http_listener.map(|listener| http::serve(listener, &node, &settings, &tls, &connection_limits)).transpose()?;
     task::spawn(notify::report_stages(node.readiness.watch()));
     let failed = tokio::select! {
         () = &mut stop_signal => None,
@@ -246,7 +230,7 @@ fn spawn_metrics(listener: TcpListener, began: Wall, node: Arc<OnceLock<Weak<Nod
             Stage::Ready => Some(server::Readiness::Ready),
             other => Some(server::Readiness::NotReady(other.to_string())),
         };
-    task::spawn(server::serve_metrics_and_probes(listener, render, readiness));
+    task::spawn(server::serve_metrics(listener, render, readiness));
 }
 
 /// Binds `address`. `setting` names the setting that it came from, for error messages.

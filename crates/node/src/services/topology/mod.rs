@@ -83,7 +83,7 @@ struct Shared {
 
 impl Subscribers {
     /// Returns the number of open topology streams on this node, and the groups of those whose clients have policy patterns.
-    pub(crate) fn count_with_groups(&self) -> (u64, Vec<v1::ClientGroup>) {
+    pub(crate) fn count_by_group(&self) -> (u64, Vec<v1::ClientGroup>) {
         let by_patterns = locked(&self.0.by_patterns);
         let groups = by_patterns.iter().filter(|(patterns, _)| !patterns.is_empty());
         let groups =

@@ -60,7 +60,7 @@ async fn new_client_gets_the_client_count_only_after_it_is_counted() {
     let (sender, topology) = watch::channel(snapshot_with(1, 3, 1));
     let service = Topology::new(topology, Subscribers::default());
     let (mut new, mut known) = (open_stream(&service, 8, 0).await, open_stream(&service, 7, 0).await);
-    assert_eq!(service.subscribers.count_with_groups().0, 2);
+    assert_eq!(service.subscribers.count_by_group().0, 2);
     let mut next_update = async |for_known| {
         let stream = if for_known { &mut known } else { &mut new };
         let update = stream.next().await.unwrap().unwrap();
@@ -83,7 +83,7 @@ async fn new_client_gets_the_client_count_only_after_it_is_counted() {
     drop(sender);
     assert!(new.next().await.is_none() && known.next().await.is_none());
     drop((new, known));
-    assert_eq!(service.subscribers.count_with_groups().0, 0);
+    assert_eq!(service.subscribers.count_by_group().0, 0);
 }
 
 #[tokio::test]

@@ -24,6 +24,7 @@ use quorate_node::internals::disk::{Device, Disk, File, Files, Job, Space};
 use quorate_node::internals::node::Environment;
 use quorate_node::internals::node::process;
 use quorate_node::internals::settings::{self, SETTINGS, Sources};
+use quorate_node::internals::tls::NodeTls;
 
 pub use crash::{CrashPoint, Stage, WriteKind};
 use crash::{crash_now, half};
@@ -182,7 +183,8 @@ pub fn run(arguments: impl Iterator<Item = String>) -> Result<(), String> {
         (settings.log.segment_bytes, settings.snapshot.log_bytes) = (bytes, bytes);
     }
     listen(faults.clone());
-    process::run(settings, |environment| {
+    let tls = NodeTls::load(&settings.security, &settings.advertise).map_err(|error| error.to_string())?;
+    process::run(settings, tls, |environment| {
         let disk = match power {
             Some(seed) => PowerLossDisk::over(environment.disk, faults.clone(), seed),
             None => environment.disk,

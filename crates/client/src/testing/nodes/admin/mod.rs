@@ -44,7 +44,6 @@ pub(super) fn handler(path: &str) -> Reply<Handler> {
         rpc::keys::OVERRIDE_REMOVE => |call, request| call.change_overrides(&request.clone().into()).map(Into::into),
         rpc::keys::OVERRIDE_SET => AdminCall::change_overrides,
         rpc::keys::UNBLOCK => AdminCall::unblock,
-        rpc::plans::ASSIGN => |call, request| call.change_plans(&request.clone().into()).map(Into::into),
         rpc::plans::CHANGE => AdminCall::change_plans,
         rpc::plans::CREDITS_CHANGE => AdminCall::change_credits,
         rpc::plans::CREDITS_GET => AdminCall::get_credits,
@@ -53,7 +52,6 @@ pub(super) fn handler(path: &str) -> Reply<Handler> {
         rpc::plans::MEMBERS => AdminCall::list_members,
         rpc::plans::REVISION => AdminCall::read_revision,
         rpc::plans::SYNC => AdminCall::sync_plan,
-        rpc::plans::UNASSIGN => |call, request| call.change_plans(&request.clone().into()).map(Into::into),
         rpc::plans::USAGE_GET => AdminCall::get_usage,
         rpc::plans::USAGE_LIST => AdminCall::list_usage,
     }

@@ -44,5 +44,5 @@ async fn repeat_is_not_charged_again_after_a_refund_that_a_final_total_has_ignor
     cluster.advance(2 * SECOND);
     assert_eq!(client.refund(grant).await.unwrap(), 0);
     assert_eq!(check().await.unwrap().ended.unwrap().charged, [4]);
-    assert_eq!(cluster.recorded_usage("p", "k").unwrap().iter().map(|total| total.used).sum::<u64>(), 4);
+    assert_eq!(cluster.admin().usage_get("p", "k").await.unwrap().iter().map(|total| total.used).sum::<u64>(), 4);
 }

@@ -16,7 +16,7 @@ use crate::control::state::tests::genesis;
 /// Returns the next steps of a cluster that spreads its leaders, and whose nodes have not crashed.
 fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> Vec<Step> {
     let ranking = ranking(Ranking::default(), state, status, None);
-    next_with_backoff(state, status, &CrashBackoff::default(), Leaders::Spread, &ranking)
+    next_steps(state, status, &CrashBackoff::default(), Leaders::Spread, &ranking)
 }
 
 /// A model cluster in which every step takes effect immediately.
@@ -95,7 +95,7 @@ impl ModelCluster {
         observed: Ranking,
     ) -> Vec<Step> {
         let ranking = ranking(observed, &self.state, status, zone);
-        next_with_backoff(&self.state, status, &CrashBackoff::default(), leaders, &ranking)
+        next_steps(&self.state, status, &CrashBackoff::default(), leaders, &ranking)
     }
 
     /// Executes steps until none are left, and returns the number of rounds.
@@ -432,7 +432,7 @@ fn node_that_keeps_crashing_receives_leaderships_only_after_its_backoff() {
             (status.nodes[1].crash_id, status.nodes[1].uptime_us) = (Some(crash), uptime_us);
             backoff.observe(&status.nodes);
             let ranking = ranking(Ranking::default(), &cluster.state, &status, None);
-            next_with_backoff(&cluster.state, &status, &backoff, Leaders::Spread, &ranking)
+            next_steps(&cluster.state, &status, &backoff, Leaders::Spread, &ranking)
         };
         assert_eq!(steps_at(wait_seconds * 1_000_000 - 1), []);
         assert!(matches!(steps_at(wait_seconds * 1_000_000)[..], [Step::HandOver { to: NodeId(2), .. }]));

@@ -88,7 +88,15 @@ async fn listen() -> (TcpListener, String, TonicPeers) {
 fn serve_framed(listener: TcpListener) -> oneshot::Sender<()> {
     let (stop, stopped) = oneshot::channel();
     let routes = Routes::new(PeerServer::new(Echo { serves_grpc: false }));
-    tokio::spawn(crate::server::serve(listener, caps::CONNECTIONS_MIN, routes, stopped.map(drop)));
+    tokio::spawn(crate::server::serve(
+        listener,
+        caps::CONNECTIONS_MIN,
+        routes,
+        Default::default(),
+        None,
+        Default::default(),
+        stopped.map(drop),
+    ));
     stop
 }
 
