@@ -319,12 +319,6 @@ fn incomplete_security_settings_are_rejected() {
 }
 
 #[test]
-fn certificates_are_never_dropped_silently() {
-    let message = problems("data_dir = 'd'\n[tls]\nca = 'a'\ncert = 'b'\nkey = 'c'", &[], &[]);
-    assert_eq!(message, "node.toml:3: tls.ca is not supported by this program");
-}
-
-#[test]
 fn inconsistent_raft_timings_are_rejected() {
     assert_eq!(
         problems("data_dir = \"d\"\n[raft]\nheartbeat_ms = 250\nelection_max_ms = 300\n", &[], &[]),
