@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use quorate_client::admin::Admin;
 use quorate_client::{Assignment, Client, PlanChange};
+use quorate_core::Stamp;
 use quorate_core::{AlgorithmDef, Calendar, Override, Period, PlanLimit, PolicyDef};
-use quorate_core::{ Stamp};
 use tokio::time::{Instant, sleep};
 
 use crate::fill::{self, text};

@@ -22,9 +22,9 @@ const STARTUP_US: i64 = 8_000_000;
 const TEMPTATION_US: i64 = 40_000_000;
 
 impl World {
-    /// Starts the initial members, and sometimes one more node, in any order and under faults. Returns whether all of
-    /// them became full members of one cluster in time, with no operator.
-    pub(super) fn form(&mut self) -> bool {
+    /// Starts the initial members, and sometimes one more node, in any order and under faults. Fails unless all of
+    /// them become full members of one cluster in time, with no operator.
+    pub(super) fn form(&mut self) -> Result<(), &'static str> {
         for machine in &mut self.machines {
             machine.forming.initial_members = (0..self.plan.nodes).map(address).collect();
             machine.forming.initial_members.rotate_left(self.random.random_range(0..self.plan.nodes));
@@ -53,9 +53,17 @@ impl World {
             let victim = if self.random.random() { 0 } else { self.random.random_range(0..self.plan.nodes) };
             self.lose_disk_while_forming(victim);
         }
-        let is_formed = self.run_until(PHASE_TIMEOUT_US, |world| world.has_formed(&nodes));
-        self.shared.coverage.add(Fault::ClusterFormed, u64::from(is_formed));
-        is_formed
+        let is_founded = |world: &World| world.control_state().is_some_and(|state| state.is_initialized());
+        if !self.run_until(PHASE_TIMEOUT_US, is_founded) {
+            return Err("the nodes did not found a cluster in time");
+        }
+        // Below that version no replica moves, so a node that has lost its disk is replaced only after the raise.
+        self.reach_serving_version()?;
+        if !self.run_until(PHASE_TIMEOUT_US, |world| world.has_formed(&nodes)) {
+            return Err("the nodes did not form a cluster in time");
+        }
+        self.shared.coverage.count(Fault::ClusterFormed);
+        Ok(())
     }
 
     /// Makes the name of `machine_id` resolve late for some of `nodes`, or to another machine at first.

@@ -211,8 +211,8 @@ impl World {
             self.separate_regions();
         }
         if self.plan.forms_itself() {
-            if !self.form() {
-                return self.violation("it comes back", "the nodes did not form a cluster in time");
+            if let Err(problem) = self.form() {
+                return self.violation("it comes back", problem);
             }
         } else {
             for machine_id in 0..self.plan.nodes {

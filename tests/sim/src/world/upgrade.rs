@@ -27,8 +27,11 @@ impl World {
         order.shuffle(&mut self.random);
         let boots = Vec::from_iter(self.machines.iter().map(NodeMachine::boots));
         let old_node_stayed_up = |world: &World| {
-            let mut machines = world.machines.iter().zip(&boots);
-            machines.any(|(it, boots)| it.release < SERVING_VERSION && it.is_up() && it.boots() == *boots)
+            world.machines.iter().enumerate().any(|(id, it)| {
+                // A machine that has lost its disk is in no cluster until it gets an ID.
+                let is_in_cluster = world.shared.nodes.get(id).is_some_and(|node| node.identify().node_id > 0);
+                is_in_cluster && it.release < SERVING_VERSION && it.is_up() && it.boots() == boots[id]
+            })
         };
         for machine_id in order {
             let pause = self.random.random_range(500_000..2_000_000);
