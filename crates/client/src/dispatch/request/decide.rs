@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::life_cycle::{Ending, Event};
 use super::terms::Terms;
-use super::{Call, Request, to_wire};
+use super::{Call, Request, to_spec, to_wire};
 use crate::dispatch::{Dispatcher, response_timeout};
 use crate::local::fallback::{Fallback, FallbackOptions};
 use crate::telemetry::observe;
@@ -56,6 +56,14 @@ impl Dispatcher {
             // The circuit breakers do not see the failures of unary calls.
             spec.limits.iter().for_each(|limit| self.peek_in_background(limit.clone(), Instant::now() + self.deadline));
         }
+        if quorate_core::planted!(RefusedCallSentLater)
+            && result.as_ref().is_err_and(|error| !error.may_have_charged())
+            && let Ok(check) = to_wire(&mut spec)
+        {
+            let copy = Request::new(self.unary(Some(caps::GIVE_UP_TIMEOUT)), RequestId::new(&*request.text));
+            let send = async move { copy.check(Call::Check(check.clone()), to_spec(&check.limits, None)).await };
+            self.background_refunds.spawn(send.map(drop).boxed());
+        }
         // A unary call reports failed TLS handshakes as an outage, but a refusal must not fail open.
         let is_refused = result.is_err() && self.engine.endpoint_errors.is_refused();
         let fallback = if is_refused { Some(Fallback::FailClosed) } else { options.fallback };
@@ -65,11 +73,6 @@ impl Dispatcher {
             Ok(_) => Ending::Denied,
             Err(error) => Ending::Failed { may_have_charged: error.may_have_charged() },
         };
-        if quorate_core::planted!(RefusedCallSentLater) && spec.late.is_some() && result.is_err() {
-            let id = RequestId::new(&*request.text).retry(true);
-            let copy = Request::new(self.unary(Some(caps::GIVE_UP_TIMEOUT)), id);
-            self.background_refunds.spawn(copy.check(request.call.clone(), CheckSpec::default()).map(drop).boxed());
-        }
         request.conclude(Event::Finish(ending));
         result
     }
