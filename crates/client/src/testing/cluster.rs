@@ -17,6 +17,8 @@ use crate::builder::ClientBuilder;
 use crate::caps;
 use crate::client::Client;
 use crate::error::Error;
+#[cfg(doc)]
+use crate::error::ErrorKind;
 use crate::time::to_micros;
 
 /// An in-process cluster. See the [module documentation](super) for examples.
