@@ -421,9 +421,16 @@ export interface OverrideOptions extends OrUndefined<OverrideNumbers>, NamedChan
   reason?: string | undefined;
 }
 
+export interface ResetOptions extends CallOptions {
+  /** Takes recorded usage off the invoice too. Without it, a key that has any fails with "needs_force". */
+  force?: boolean | undefined;
+}
+
 export interface KeyOverride extends OverrideNumbers {
   policy: string;
   key: string;
+  /** The plan that it belongs to, or "" for none. If absent, the key's present plan. */
+  plan?: string;
   anchor?: string;
   expiresAtMs?: number;
   reason?: string;
@@ -447,6 +454,8 @@ export interface KeyReport extends Allowance, WithCredits {
   plan?: string;
   anchor?: string;
   override?: KeyOverride;
+  /** If the override belongs to another plan, those of its numbers that still apply. */
+  overrideInForce?: OverrideNumbers;
   /** Whether the key has usage or a block. */
   hasState: boolean;
   /** The units by which the usage exceeds the limit. */
@@ -573,9 +582,9 @@ export class Client {
   /** Lifts a key's block, and keeps its usage. It needs the right to reset. */
   unblock(policy: string, key: Key, options?: NamedChangeOptions): Promise<{ wasBlocked: boolean }>;
   /** Clears a key's usage and block, and returns whether it had any. It needs the right to reset. */
-  reset(policy: string, key: Key, options?: CallOptions): Promise<boolean>;
+  reset(policy: string, key: Key, options?: ResetOptions): Promise<boolean>;
   /** Like `reset`, and also returns the recorded total that was cleared, if there was one. */
-  resetOutcome(policy: string, key: Key, options?: CallOptions): Promise<{ hadState: boolean; cleared?: number }>;
+  resetOutcome(policy: string, key: Key, options?: ResetOptions): Promise<{ hadState: boolean; cleared?: number }>;
   /** Reports a key under `policy`, or under each policy that knows it. It charges nothing. */
   explain(key: Key, options?: { policy?: string | undefined } & CallOptions): Promise<Explanation>;
   /** Removes all that the cluster holds under a key, within the token's policy patterns. */

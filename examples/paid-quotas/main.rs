@@ -30,14 +30,12 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 
-use self::provider::Provider;
+use self::provider::{Provider, Subscription};
 
 const BURST: &str = "saas-burst";
 const MONTHLY: &str = "saas-monthly";
 /// The percentage of the monthly quota from which responses carry a warning.
 const WARNING_PERCENT: u64 = 80;
-/// The length of an unpaid customer's block: the longest that the cluster allows.
-const SUSPENSION: Duration = Duration::from_secs(366 * 86_400);
 /// The API key of the billing service.
 const BILLING_KEY: &str = "key-billing";
 
@@ -57,7 +55,6 @@ type Reports = Arc<Mutex<HashMap<(&'static str, String), Value>>>;
 #[derive(Clone)]
 struct Billing {
     admin: Admin,
-    client: Client,
     provider: Provider,
 }
 
@@ -141,27 +138,19 @@ struct Event {
     customer: String,
 }
 
-/// Reads a customer's subscription, suspends or releases the customer, and returns the state to sync.
-async fn reconcile(billing: &Billing, customer: &str) -> Result<PlanSync, Failure> {
-    let Some(subscription) = billing.provider.subscription(customer).await else {
-        return Err(Failure(StatusCode::NOT_FOUND, "the provider has no such customer".to_owned()));
-    };
-    // Removing the plan would renew the allowance. This is part of the loop, so a handler that was overtaken corrects it.
-    if subscription.unpaid {
-        billing.client.block(BURST, customer, SUSPENSION).await?;
-    } else {
-        billing.admin.unblock(BURST, customer).await?;
-    }
-    // Unlike `ChangeTime::PeriodEnd`, the provider's instant stays the same if the event is handled in a later period.
-    let next = subscription.next.map(|next| NextPlan::new(next.plan.as_deref(), Stamp(i64::from(next.at) * 1_000_000)));
-    let anchor = Anchor::new(subscription.anchor.into(), true);
-    Ok(PlanSync::new(subscription.plan.as_deref()).with_anchor(anchor).with_next(next))
+/// Reads a customer's subscription, and returns the state to sync.
+async fn read(provider: &Provider, customer: &str) -> Result<PlanSync, Failure> {
+    let is_served = |it: &Subscription| ["trialing", "active", "past_due"].contains(&it.status.as_str());
+    let Some(it) = provider.subscription(customer).await.filter(is_served) else { return Ok(PlanSync::new(None)) };
+    let next = it.changes_at.map(|at| NextPlan::new(it.next_plan.as_deref(), Stamp(i64::from(at) * 1_000_000)));
+    let anchor = it.anchor.and_then(|at| Anchor::new(at.into(), true));
+    Ok(PlanSync::new(Some(&it.plan)).with_anchor(anchor).with_next(next))
 }
 
 /// Syncs an event's customer. Events may come late, twice or at the same time. After an error, the provider sends it again.
 async fn on_event(State(billing): State<Billing>, Json(event): Json<Event>) -> Result<Json<Value>, Failure> {
     let customer = event.customer.as_str();
-    let result = Box::pin(billing.admin.plan_sync_with(customer, || reconcile(&billing, customer))).await?;
+    let result = Box::pin(billing.admin.plan_sync_with(customer, || read(&billing.provider, customer))).await?;
     let name = |assignment: Option<Assignment>| assignment.map_or("none".to_owned(), |it| it.plan.to_string());
     let next = result.current.scheduled.map(|change| name(change.assignment));
     Ok(Json(json!({ "next": next, "plan": name(result.current.assignment) })))
@@ -204,7 +193,7 @@ fn app(client: &Client, admin: Admin) -> Router {
         .route("/billing/events", post(on_event))
         .route("/billing/totals", get(totals))
         .layer(from_fn(authenticate_billing))
-        .with_state(Billing { admin, client: client.clone(), provider });
+        .with_state(Billing { admin, provider });
     api.merge(billing)
 }
 
@@ -215,7 +204,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let deadline = std::env::var("DEADLINE_MS").map_or(Ok(250), |text| text.parse())?;
     let builder = Client::builder().endpoints([&endpoints]).deadline(Duration::from_millis(deadline));
     let client = builder.connect().await?;
-    // In production, billing is a service of its own. Syncing needs the role `billing`, and suspending needs `operator`.
+    // In production, billing is a service of its own, whose token has the role `billing`.
     let admin = Admin::new([endpoints])?;
     let listen = std::env::var("LISTEN").unwrap_or_else(|_| "127.0.0.1:8082".into());
     let listener = TcpListener::bind(listen).await?;

@@ -11,20 +11,14 @@ use tokio::sync::Mutex;
 #[derive(Clone, Deserialize)]
 pub(crate) struct Subscription {
     customer: String,
-    /// The plan in force, or none once the subscription has ended.
-    pub(crate) plan: Option<String>,
-    /// The original billing anchor, not the start of the current period.
-    pub(crate) anchor: u32,
-    pub(crate) next: Option<Change>,
-    #[serde(default)]
-    pub(crate) unpaid: bool,
-}
-
-/// A downgrade or, without a plan, a cancellation.
-#[derive(Clone, Deserialize)]
-pub(crate) struct Change {
-    pub(crate) plan: Option<String>,
-    pub(crate) at: u32,
+    /// One of Stripe's, such as `trialing`, `active`, `past_due`, `unpaid` or `canceled`.
+    pub(crate) status: String,
+    pub(crate) plan: String,
+    /// The billing anchor, not the start of the current period.
+    pub(crate) anchor: Option<u32>,
+    /// The time of a downgrade to `next_plan` or, without that, of a cancellation.
+    pub(crate) changes_at: Option<u32>,
+    pub(crate) next_plan: Option<String>,
 }
 
 #[derive(Clone, Default)]
@@ -37,7 +31,9 @@ impl Provider {
     }
 }
 
-/// Stores a subscription, for the script `event`.
-pub(crate) async fn store(State(provider): State<Provider>, Json(subscription): Json<Subscription>) {
-    provider.0.lock().await.insert(subscription.customer.clone(), subscription);
+/// Stores a subscription, for the script `event`. Without an anchor, it keeps the one that it has.
+pub(crate) async fn store(State(provider): State<Provider>, Json(mut subscription): Json<Subscription>) {
+    let mut all = provider.0.lock().await;
+    subscription.anchor = subscription.anchor.or(all.get(&subscription.customer).and_then(|old| old.anchor));
+    all.insert(subscription.customer.clone(), subscription);
 }

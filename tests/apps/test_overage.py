@@ -90,13 +90,14 @@ def test_commands_print_what_the_page_shows(cluster: Cluster) -> None:
     [
         ("starter", 1400, {"plan": "pro"}, 0),
         ("pro", 25_000, {"plan": "pro", "next": {"plan": "starter", "at": "period-end"}}, 5000),
-        ("pro", 25_000, {"plan": "starter"}, 48_000),
+        ("pro", 25_000, {"plan": "starter"}, 5000),
+        ("pro", 25_000, {"plan": None}, 5000),
     ],
 )
-def test_last_plan_prices_the_period(
+def test_covering_plan_prices_the_period(
     cluster: Cluster, plan: str, used: int, change: dict[str, object], cents: int
 ) -> None:
-    key = f"customer-{cents}"
+    key = f"customer-{plan}-{change['plan']}"
     cluster.call("plans/sync", key=key, plan=plan)
     cluster.call("check", policy="monthly", key=key, cost=used)
     cluster.call("plans/sync", key=key, **change)
@@ -104,12 +105,13 @@ def test_last_plan_prices_the_period(
     assert jq("-s", FILES["invoice.jq"], stdin=json.dumps(period))[0]["cents"] == cents
 
 
-def test_frequent_changes_of_plan_lose_no_total(cluster: Cluster) -> None:
+def test_frequent_ends_of_periods_lose_no_total(cluster: Cluster) -> None:
     policies = FILES["overage.toml"]
-    cluster.apply(substitute(policies, {'final_after = "1h"\n': ""}))
+    cluster.apply(substitute(policies, {"record_usage = true\n": 'record_usage = true\nfinal_after = "0s"\n'}))
     try:
         for day in range(1, 7):
-            cluster.call("plans/sync", key="restless", plan="starter", anchor=f"2026-03-{day:02}T08:00:00Z")
+            anchor = f"2026-03-{day:02}T08:00:00Z"
+            cluster.call("plans/assign", key="restless", plan="starter", anchor=anchor, end_period=True)
             cluster.call("check", policy="monthly", key="restless", cost=1000 + day)
         totals = cluster.call("usage/get", policy="monthly", key="restless")["usage"]
     finally:
@@ -174,7 +176,7 @@ def test_total_without_a_price_fails_after_all_other_invoices() -> None:
 
 
 @pytest.mark.parametrize("plan", ["starter", None])
-def test_change_that_ends_the_period_keeps_its_price(cluster: Cluster, plan: str | None) -> None:
+def test_change_of_the_anchor_or_cancellation_keeps_the_price(cluster: Cluster, plan: str | None) -> None:
     key = f"leaves-for-{plan}"
     cluster.call("plans/sync", key=key, plan="pro", anchor="2026-03-01T08:00:00Z")
     cluster.call("check", policy="monthly", key=key, cost=25_000)
@@ -185,10 +187,9 @@ def test_change_that_ends_the_period_keeps_its_price(cluster: Cluster, plan: str
     assert [(line["plan"], line["cents"]) for line in jq("-s", FILES["invoice.jq"], stdin=rows)] == [("pro", 5000)]
 
 
-def test_cancellation_warns_of_an_override(cluster: Cluster) -> None:
+def test_cancellation_suspends_a_raised_cap(cluster: Cluster) -> None:
     cluster.call("plans/sync", key="capped", plan="pro")
-    command = ["quorate", "override", "set", "monthly", "capped", "--limit", "30"]
-    subprocess.run(command, env=environment(cluster), check=True)
+    cluster.call("overrides/set", policy="monthly", key="capped", limit=50_000)
     (warning,) = cluster.call("plans/sync", key="capped", plan=None)["warnings"]
-    assert (warning["code"], warning["policy"]) == ("overridden", "monthly")
-    assert "outlasts its plan" in warning["message"]
+    assert (warning["code"], warning["policy"]) == ("override_suspended", "monthly")
+    assert cluster.call("usage/get", policy="monthly", key="capped")["usage"][-1]["limit"] == 0

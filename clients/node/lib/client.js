@@ -256,8 +256,8 @@ class Client {
 
   /** @type {Api.Client["resetOutcome"]} */
   async resetOutcome(policy, key, options = {}) {
-    only(options, CALL);
-    const answer = await this.#operate({ route: "reset", body: { policy, key: keyText(key) } }, options);
+    const { force } = only(options, ["force"], CALL);
+    const answer = await this.#operate({ route: "reset", body: { policy, key: keyText(key), force } }, options);
     return camelCased(answer.body);
   }
 

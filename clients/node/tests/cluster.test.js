@@ -339,7 +339,7 @@ test("an overtaken sync reads again, and ends a cached denial", async (context) 
     if (++reads === 1) await client.syncPlan(key, { plan: "trial" }, { revision });
     return { plan: "pro", next };
   });
-  assert.deepEqual([reads, previous, scheduled, await allowed()], [2, { key, plan: "trial" }, { at: next.at, endPeriod: true }, true]);
+  assert.deepEqual([reads, previous, scheduled, await allowed()], [2, { key, plan: "trial" }, { at: next.at, endPeriod: false }, true]);
   await assert.rejects(client.syncPlan(key, { plan: null }, { revision }), { code: "stale_revision" });
   await assert.rejects(client.syncPlan(key, { plan: "gold" }), { code: "unknown_plan" });
   assert.equal((await client.syncPlan(key, { plan: null }, { dryRun: true })).scheduled, undefined);

@@ -379,17 +379,18 @@ impl Connection {
         }))
     }
 
-    fn reset(&self, policy: String, key: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
+    #[pyo3(signature = (policy, key, timeout, force = false))]
+    fn reset(&self, policy: String, key: Any<'_>, timeout: Option<Any<'_>>, force: bool) -> PyResult<Call> {
         let (py, key, timeout) = (key.py(), arguments::key(&key)?, optional_duration("the timeout", timeout)?);
         Ok(call(self.start(py)?, async move |client, _| {
-            client.reset(&policy, key).with(timeout, Reset::deadline).had_state().await
+            client.reset(&policy, key).force(force).with(timeout, Reset::deadline).had_state().await
         }))
     }
 
-    fn reset_outcome(&self, policy: String, key: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
+    fn reset_outcome(&self, policy: String, key: Any<'_>, timeout: Option<Any<'_>>, force: bool) -> PyResult<Call> {
         let (py, key, timeout) = (key.py(), arguments::key(&key)?, optional_duration("the timeout", timeout)?);
         Ok(call(self.start(py)?, async move |client, _| {
-            let outcome = client.reset(&policy, key).with(timeout, Reset::deadline).outcome().await?;
+            let outcome = client.reset(&policy, key).force(force).with(timeout, Reset::deadline).outcome().await?;
             Ok(ResetOutcome { had_state: outcome.had_state, cleared: outcome.cleared })
         }))
     }

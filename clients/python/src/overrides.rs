@@ -24,6 +24,7 @@ pub(crate) struct Override {
     unlimited: bool,
     until: Option<SystemTime>,
     reason: String,
+    plan: Option<String>,
 }
 
 #[pymethods]
@@ -44,6 +45,7 @@ impl Override {
                 "unlimited",
                 "until",
                 "reason",
+                "plan",
             ],
         )
     }
@@ -64,6 +66,7 @@ impl Override {
             unlimited: value.unlimited,
             until: value.until.map(system_time),
             reason: value.reason,
+            plan: value.plan,
         }
     }
 }

@@ -88,11 +88,12 @@ def test_refused_geocoding_is_not_charged_and_gives_up(monkeypatch: pytest.Monke
     assert (recipe.call_geocoder.call_count, recipe.cluster.remaining("geocoder-budget", "all")) == (3, 50_000)
 
 
-def test_webhook_syncs_the_plan_and_suspends_an_unpaid_customer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_webhook_gives_no_second_quota_after_a_failed_payment(monkeypatch: pytest.MonkeyPatch) -> None:
     recipe = load("paid-quotas.md", monkeypatch)
-    for unpaid in [True, False]:
-        subscription = SimpleNamespace(plan="pro", anchor=None, changes_at=None, unpaid=unpaid)
-        recipe.fetch_subscription = Mock(return_value=subscription)
+    steps = [("active", 1_000_000), ("past_due", 1_000_000), ("unpaid", 1000), ("active", 1_000_000), (None, 1000)]
+    for status, limit in steps:
+        subscription = SimpleNamespace(status=status, plan="pro", anchor=1773570120, changes_at=None)
+        recipe.fetch_subscription = Mock(return_value=subscription if status else None)
         recipe.on_event("acme")
-        decision = recipe.billing.check("burst", "acme")
-        assert (decision.allowed, decision.limit) == (not unpaid, 5000)
+        decision = recipe.billing.check("monthly", "acme", 600_000)
+        assert (decision.limit, decision.used) == (limit, 600_000)

@@ -8,18 +8,24 @@ pub(crate) const LISTED_ITEMS: usize = 10;
 pub(crate) const EXTRA_ENDPOINTS: usize = 16;
 /// Maximum number of keys tried to find one on every shard: about 30 per shard at the maximum shard count.
 pub(crate) const PROBE_KEYS: u32 = 1 << 17;
-/// Maximum size of a file of assignments: about five million rows.
+/// Maximum size of a file of assignments or lots: about five million rows.
 pub(crate) const IMPORT_BYTES: u64 = 256 << 20;
 /// Maximum number of errors, or of warnings, that are listed for a file of assignments.
 pub(crate) const IMPORT_MESSAGES: usize = 50;
-/// Maximum size of the latest rows that `credits reconcile` holds in memory: about ten million.
-pub(crate) const LEDGER_BYTES: usize = 2 << 30;
+/// Size of the read buffer of each sorted run while the runs are merged.
+pub(crate) const MERGE_BUFFER_BYTES: usize = 64 << 10;
+/// Maximum number of bytes that a spool keeps in memory before it writes them to its temporary file.
+pub(crate) const SPOOL_BYTES: usize = 4 << 20;
+/// Maximum size of the rows that `credits reconcile` sorts in memory at once.
+pub(crate) const LEDGER_RUN_BYTES: usize = 7 << 20;
+/// Maximum number of distinct times of export in one reconciliation: over twenty years of hourly ones.
+pub(crate) const LEDGER_TIMES: usize = 200_000;
 /// Number of rows from which a listing's table is printed, and another started.
 pub(crate) const TABLE_ROWS: usize = 10_000;
 /// Maximum size of the changes that `credits recover` holds in memory: over a million.
 pub(crate) const RECOVERY_BYTES: u64 = 1 << 30;
-/// Maximum number of keys that `credits recover` works on at once.
-pub(crate) const RECOVERY_CONCURRENCY: usize = 16;
+/// Maximum number of batches of credits that a command has in flight.
+pub(crate) const CREDIT_BATCHES: usize = 4;
 /// Maximum number of unreadable lines that `credits recover` lists. The rest are only counted.
 pub(crate) const RECOVERY_UNREADABLE_LINES: usize = 1_000;
 /// Maximum size of the file of contexts: room for about 3,000.

@@ -38,6 +38,7 @@ mod progress;
 mod recovery;
 mod retention;
 mod signals;
+mod sort;
 mod top;
 mod views;
 mod wait;

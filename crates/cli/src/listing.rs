@@ -31,21 +31,21 @@ pub(crate) trait Row: Serialize {
 pub(crate) struct Listing<R> {
     format: Format,
     count: u64,
-    /// The number of columns at the end that a table and CSV leave out.
-    omitted: usize,
+    /// The fields that a table and CSV leave out.
+    omitted: Vec<&'static str>,
     /// The rows of the next table. A longer listing is printed as several, each sorted by itself.
     waiting: Vec<R>,
 }
 
 impl<R: Row> Listing<R> {
     pub(crate) fn new(format: Format) -> Self {
-        Listing { format, count: 0, omitted: 0, waiting: Vec::new() }
+        Listing { format, count: 0, omitted: Vec::new(), waiting: Vec::new() }
     }
 
-    /// Leaves the last `count` columns out of a table and CSV. After the first row, the columns stay as they are.
-    pub(crate) fn omit_last_columns(&mut self, count: usize) {
+    /// Leaves these `fields` out of a table and CSV. After the first row, the columns stay as they are.
+    pub(crate) fn omit(&mut self, fields: Vec<&'static str>) {
         if self.is_empty() {
-            self.omitted = count;
+            self.omitted = fields;
         }
     }
 
@@ -53,8 +53,11 @@ impl<R: Row> Listing<R> {
         self.count == 0
     }
 
-    fn shown<'a, T>(&self, columns: &'a [T]) -> &'a [T] {
-        &columns[..columns.len() - self.omitted]
+    /// Returns the `values` of those columns with `names` that are not omitted.
+    fn shown<T>(&self, names: &[&str], values: impl IntoIterator<Item = T>) -> Vec<T> {
+        let is_omitted =
+            |name: &str| self.omitted.iter().any(|it| it.replace('_', " ").eq_ignore_ascii_case(name) || *it == name);
+        names.iter().zip(values).filter(|(name, _)| !is_omitted(name)).map(|(_, value)| value).collect()
     }
 
     pub(crate) fn add(&mut self, rows: impl Iterator<Item = R>) -> Result<(), Failure> {
@@ -65,7 +68,7 @@ impl<R: Row> Listing<R> {
             }
             match self.format {
                 Format::Table => self.waiting.push(row),
-                Format::Csv => text += &csv_line(self.shown(&row.fields()).iter().map(String::as_str)),
+                Format::Csv => text += &csv_line(self.shown(R::FIELDS, row.fields()).iter().map(String::as_str)),
                 Format::Json if self.count > 0 => text += &format!(",{}", json(&row)?),
                 Format::Json => text += &json(&row)?,
                 Format::Jsonl => text += &format!("{}\n", json(&row)?),
@@ -102,7 +105,7 @@ impl<R: Row> Listing<R> {
 
     fn header(&self) -> String {
         match self.format {
-            Format::Csv => csv_line(self.shown(R::FIELDS).iter().copied()),
+            Format::Csv => csv_line(self.shown(R::FIELDS, R::FIELDS).into_iter().copied()),
             Format::Json => format!("{{\"{}\":[", R::NAME),
             Format::Table | Format::Jsonl => String::new(),
         }
@@ -113,9 +116,9 @@ impl<R: Row> Listing<R> {
             return String::new();
         }
         self.waiting.sort_by(R::order);
-        let header = self.shown(R::COLUMNS);
-        let rows = self.waiting.drain(..).map(|row| row.cells().into_iter().take(header.len()));
-        escape::lines(&table(header, R::NUMBERS, rows)).into_owned()
+        let header = self.shown(R::COLUMNS, R::COLUMNS.iter().copied());
+        let rows = std::mem::take(&mut self.waiting).into_iter().map(|row| self.shown(R::COLUMNS, row.cells()));
+        escape::lines(&table(&header, R::NUMBERS, rows)).into_owned()
     }
 }
 
@@ -207,13 +210,13 @@ mod tests {
     use crate::views::plans::UsageView;
 
     #[test]
-    fn last_column_is_chosen_before_the_first_row() {
+    fn columns_are_chosen_before_the_first_row() {
         let mut listing = Listing::<UsageView>::new(Format::Csv);
-        assert_eq!(listing.header(), "key,plan,start,end,used,limit,from_credits,owed\n");
-        listing.omit_last_columns(2);
+        assert_eq!(listing.header(), "key,plan,start,end,used,limit,from_credits,owed,incomplete\n");
+        listing.omit(vec!["from_credits", "owed"]);
         listing.count = 1;
-        listing.omit_last_columns(1);
-        assert_eq!(listing.header(), "key,plan,start,end,used,limit\n");
+        listing.omit(Vec::new());
+        assert_eq!(listing.header(), "key,plan,start,end,used,limit,incomplete\n");
     }
 
     #[test]

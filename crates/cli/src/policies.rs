@@ -55,7 +55,7 @@ pub(crate) fn read_file(file: &Path) -> Result<PolicyFile, PolicyFileError> {
     let text = diagnostics::text(&bytes).map_err(|not| {
         PolicyFileError::Mistakes(vec![Problem { file: name.clone(), line: not.line, message: not.to_string() }])
     })?;
-    policy_file::parse_file(text, &name).map_err(PolicyFileError::Mistakes)
+    policy_file::parse_file(text, &name).and_then(|file| file.with_retention(&name)).map_err(PolicyFileError::Mistakes)
 }
 
 /// Returns the policies to write if `file`, which is called `name`, is applied on top of `active`.
@@ -104,20 +104,6 @@ fn slow_recovery(algorithm: &AlgorithmDef) -> Option<String> {
     }
 }
 
-/// Returns a warning if `subject`, a plan or an override with the `effective` numbers, makes forfeits last much longer than
-/// `policy` does. The leader bounds repeated forfeits only by the policy's own numbers.
-pub(crate) fn slower_key_warning(policy: &PolicyDef, subject: &str, effective: &AlgorithmDef) -> Option<String> {
-    if policy.escrow_units() == 0 || slow_recovery(&policy.algorithm).is_some() {
-        return None;
-    }
-    Some(format!(
-        "policy {} has an escrow, but {subject} recovers slowly ({}), so each crash of a leader has a lasting cost, and \
-         repeated crashes can take a key's whole allowance; keep such a quota in a policy without an escrow",
-        policy.name,
-        slow_recovery(effective)?
-    ))
-}
-
 /// Returns warnings about settings that are valid but probably a mistake.
 pub(crate) fn option_warnings(policy: &PolicyDef) -> Vec<String> {
     let (field, limit) = policy.algorithm.units();
@@ -158,10 +144,6 @@ pub(crate) fn option_warnings(policy: &PolicyDef) -> Vec<String> {
             policy.name,
             count(limit)
         ));
-    }
-    for plan in &policy.plans {
-        let effective = policy.algorithm.overridden(&plan.numbers);
-        warnings.extend(slower_key_warning(policy, &format!("plan {}", plan.plan), &effective));
     }
     let lease = policy.lease_units();
     for (field, units) in [("lease", lease), ("max_cost", policy.max_cost.unwrap_or(Cost::MAX).get())] {

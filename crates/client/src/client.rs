@@ -300,7 +300,8 @@ impl Client {
     }
 
     /// Resets `key` under `policy`, as if it had never been charged. That lifts a block, and leaves an override in
-    /// place. To learn whether there was anything to reset, use [`had_state`](Reset::had_state).
+    /// place. To learn whether there was anything to reset, use [`had_state`](Reset::had_state). Only a
+    /// [forced](Reset::force) reset clears recorded usage.
     ///
     /// It needs the operator role, or a token that is allowed to reset.
     ///

@@ -75,7 +75,7 @@ pub enum ErrorKind {
     Unsupported,
     /// The revision of a sync is out of date. Get a new one, read the subscription again, and repeat the sync.
     StaleRevision,
-    /// The key that is to be erased has recorded totals or a balance. Invoice them, and then erase it with force.
+    /// The key that is to be erased or reset has recorded totals or a balance. Invoice them, and then use force.
     NeedsForce,
     /// The call must be sent with its request ID's successor. Only a gateway that forwards its caller's attempt gets this.
     #[doc(hidden)]

@@ -58,7 +58,11 @@ pub(crate) const REVISION_TTL: Micros = Micros(3600 * 1_000_000);
 pub(crate) const ERASED_POLICY_IDS: usize = 4 * POLICIES;
 /// The most by which the `as_of` of a change may be ahead of the shard's time: one day.
 pub(crate) const AS_OF_LEAD: Micros = Micros(24 * 3600 * 1_000_000);
-/// The number of final windows whose totals a key keeps.
+/// The most by which a new anchor can follow the start of the running count without starting a period: one minute.
+pub(crate) const ANCHOR_TOLERANCE: Micros = Micros(60 * 1_000_000);
+/// The distance ahead of the shard's time from which a new anchor starts no period: one hour.
+pub(crate) const ANCHOR_LEAD: Micros = Micros(3600 * 1_000_000);
+/// The number of final windows whose totals a key keeps in a full shard, and under a stored policy without `keep_usage`.
 pub const ENDED_WINDOWS: usize = 3;
 /// The number of final windows whose totals a key keeps under `keep_usage`.
 #[doc(hidden)]

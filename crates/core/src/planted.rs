@@ -499,6 +499,42 @@ faults! {
     AdviceOutlastsRecovery,
     /// The round trip to a majority is the shortest one, which is the node's own zero. Breaks "Health names the cause".
     CauseTakesShortestRoundTrip,
+    /// A key that loses its plan gets its policy's windows at once.
+    LostPlanMovesPeriod,
+    /// Any other anchor starts a new period, even an earlier one.
+    OldAnchorStartsPeriod,
+    /// An assignment that names no anchor removes the key's.
+    AssignmentDropsAnchor,
+    /// A total names the key's present plan, although that does not cover it.
+    TotalFollowsDowngrade,
+    /// A reset clears a recorded total without being forced.
+    ResetNeedsNoForce,
+    /// An override keeps raising a key's limit after the key has left its plan.
+    OverrideOutlastsPlan,
+    /// A key does not get its count back after an override with a shorter window.
+    ShortOverrideForgetsCount,
+    /// A forfeit charges a key that recovers more slowly than its policy.
+    SlowKeyPaysForfeit,
+    /// Such a key gets early grants.
+    SlowKeyGrantedEarly,
+    /// A block does nothing to an unlimited key.
+    UnlimitedKeyEscapesBlock,
+    /// A key that has lost its plan does not keep its anchor, so a return that names none gets other windows.
+    CancellationForgetsAnchor,
+    /// A return to a plan ends the period that has run on since the cancellation, so its allowance is given twice.
+    ReturnStartsPeriod,
+    /// An override that was suspended, or that names its plan, only lowers even while the key has that plan.
+    SuspendedOverrideNeverResumes,
+    /// Under another plan, an override's limit, capacity or queue is suspended although it is lower than both plans'.
+    PlanChangeSuspendsLowerLimit,
+    /// When an override with another window ends, the count that was aside replaces a larger one.
+    AsideCountReplacesLarger,
+    /// A total names the plan that covers it while it runs, but the key's last plan and its limit once it has ended.
+    EndedTotalForgetsCover,
+    /// While a key has an override with an end, a reset clears its recorded total without being forced.
+    TemporaryOverrideUnguardsReset,
+    /// A shard that is loaded from a snapshot lacks the keys whose state needs version 9.
+    RestoreSkipsPeriodKeys,
 }
 
 impl Planted {

@@ -89,6 +89,10 @@ pub const STALE_REVISION: &str = "the revision is not the key's present one, or 
 /// An erasure without `force` finds recorded totals or a balance.
 pub const ERASE_NEEDS_FORCE: &str =
     "the key has recorded totals or a balance, and nothing was erased; invoice them first, and then erase with force";
+/// A reset without `force` finds a recorded total.
+pub const RESET_NEEDS_FORCE: &str = "a reset would take the key's recorded usage off its invoice, so nothing was changed. To \
+    give units back, use `quorate adjust`; to allow more in this period, `quorate override set --until reset`; to lift a \
+    block, `quorate unblock`. To discard the usage, force the reset";
 /// The `as_of` of a change is too far in the future.
 pub(crate) const AS_OF_AHEAD: &str = "as_of is more than a day ahead of the cluster's time; give the time of the event, not that at which it takes effect";
 /// A change is for the end of a period that the key does not have.
@@ -123,6 +127,8 @@ pub const WINDOW_UNDER_CREDITS: &str =
 const NEEDS_CREDITS: &str = "the operation needs cluster version 6; run `quorate cluster upgrade`";
 /// The command needs version 7.
 const NEEDS_HOLDERS: &str = "the operation needs cluster version 7; run `quorate cluster upgrade`";
+/// The command needs version 9.
+const NEEDS_PERIODS: &str = "the operation needs cluster version 9; run `quorate cluster upgrade`";
 
 /// Returns the reason why a shard at `version` refuses a command of a later one.
 #[doc(hidden)]
@@ -132,7 +138,8 @@ pub fn needs_upgrade(version: ShardVersion) -> &'static str {
         ShardVersion::V3 => NEEDS_SHARES,
         ShardVersion::V4 => NEEDS_REQUEST_IDS,
         ShardVersion::V5 => NEEDS_CREDITS,
-        _ => NEEDS_HOLDERS,
+        ShardVersion::V6 => NEEDS_HOLDERS,
+        _ => NEEDS_PERIODS,
     }
 }
 
@@ -140,7 +147,7 @@ pub fn needs_upgrade(version: ShardVersion) -> &'static str {
 #[doc(hidden)]
 pub fn is_routine(message: &str) -> bool {
     let of_repeats = [KEY_REUSED, KEY_EXPIRED, REPEATED, GIVEN_UP, SUPERSEDED, HANDLE_SPENT, HANDLE_EXPIRED];
-    let of_changes = [MOVED, PARTLY_CORRECTED, LEASE_OVERRIDDEN, STALE_CHANGE, STALE_REVISION];
+    let of_changes = [MOVED, PARTLY_CORRECTED, LEASE_OVERRIDDEN, STALE_CHANGE, STALE_REVISION, RESET_NEEDS_FORCE];
     of_repeats.iter().chain(&of_changes).any(|text| message.contains(text))
 }
 
@@ -157,6 +164,7 @@ pub enum Reason {
     RecordsFull,
     StaleChange,
     Superseded,
+    NeedsForce,
 }
 
 impl Reason {
@@ -170,6 +178,7 @@ impl Reason {
             KEYS_FULL | HANDLES_FULL | DENIALS_FULL => Reason::RecordsFull,
             STALE_CHANGE | STALE_REVISION => Reason::StaleChange,
             SUPERSEDED => Reason::Superseded,
+            RESET_NEEDS_FORCE | ERASE_NEEDS_FORCE => Reason::NeedsForce,
             _ => return None,
         })
     }

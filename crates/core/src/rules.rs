@@ -56,6 +56,20 @@ pub struct Rules {
     pub lowered_capacities: bool,
     /// A key with its policy's anchor keeps its refunds when its plan starts or stops naming the policy.
     pub equal_anchors: bool,
+    /// A period outlasts its plan, only a later anchor starts another, and a change that names no anchor keeps it.
+    pub lasting_periods: bool,
+    /// A total names a plan that covered its units.
+    pub covering_plans: bool,
+    /// A reset that would clear recorded units must be forced.
+    pub guarded_resets: bool,
+    /// An override belongs to a plan, and only lowers under another.
+    pub planned_overrides: bool,
+    /// A key gets its own count back after an override that has an end and changes its window.
+    pub counts_set_aside: bool,
+    /// A forfeit spares the keys that recover more slowly than their policy, if the escrow was opened under this rule.
+    pub spared_slow_keys: bool,
+    /// A block applies to an unlimited key.
+    pub unlimited_blocks: bool,
 }
 
 impl ShardVersion {
@@ -85,6 +99,13 @@ impl ShardVersion {
             bounded_steps: version >= 7,
             lowered_capacities: version >= 7,
             equal_anchors: version >= 8,
+            lasting_periods: version >= 9,
+            covering_plans: version >= 9,
+            guarded_resets: version >= 9,
+            planned_overrides: version >= 9,
+            counts_set_aside: version >= 9,
+            spared_slow_keys: version >= 9,
+            unlimited_blocks: version >= 9,
         }
     }
 }

@@ -82,6 +82,13 @@ pub struct Rate {
     pub period: Micros,
 }
 
+impl Rate {
+    /// Returns whether this rate gives fewer units than `other` in the same time.
+    pub(crate) fn is_slower_than(self, other: Rate) -> bool {
+        i128::from(self.units) * i128::from(other.period.0) < i128::from(other.units) * i128::from(self.period.0)
+    }
+}
+
 impl Stamp {
     /// Returns the timestamp `duration` later, capped at 2^62.
     pub fn saturating_add(self, duration: Micros) -> Stamp {

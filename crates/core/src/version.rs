@@ -28,10 +28,12 @@ impl ShardVersion {
     pub const V7: ShardVersion = ShardVersion(7);
     /// The same formats as [`V7`](Self::V7), under other [rules](Self::rules).
     pub const V8: ShardVersion = ShardVersion(8);
+    /// The formats with periods that outlast a plan, overrides that belong to one, and forced resets.
+    pub const V9: ShardVersion = ShardVersion(9);
     /// The oldest version at which a node serves. It only replays the entries of earlier ones.
     pub const SERVING: ShardVersion = ShardVersion(8);
     /// The newest version that this build supports.
-    pub const NEWEST: ShardVersion = ShardVersion(8);
+    pub const NEWEST: ShardVersion = ShardVersion(9);
 
     /// Returns the newest version that this build may give a shard in a cluster at `cluster_version`.
     pub fn for_cluster(cluster_version: u32) -> ShardVersion {

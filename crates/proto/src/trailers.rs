@@ -23,7 +23,7 @@ pub const COST_ABOVE_MAX: &str = "cost_above_max";
 pub const UNSUPPORTED: &str = "unsupported";
 /// The revision of a sync is out of date.
 pub const STALE_REVISION: &str = "stale_revision";
-/// The key that is to be erased has recorded totals or a balance.
+/// The key that is to be erased or reset has recorded totals or a balance.
 pub const NEEDS_FORCE: &str = "needs_force";
 /// The call must be sent with its request ID's successor.
 pub const SUPERSEDED: &str = "superseded";

@@ -99,6 +99,16 @@ impl Calendar {
         (inside, end)
     }
 
+    /// Returns the first boundary that is not before `t`.
+    pub(crate) fn boundary_from(&self, t: Time) -> Time {
+        self.end_after(t - 1)
+    }
+
+    /// Returns the instant of the anchor.
+    pub(crate) fn anchor_instant(&self) -> Option<Time> {
+        Some(first_instant(&TimeZoneDatabase::bundled().get(self.zone).unwrap(), self.anchor?).into())
+    }
+
     /// Returns a date on which a window starts.
     fn first_date(&self) -> Date {
         let usual = |day: u8| civil::date(2024, 1, day as i8);

@@ -10,8 +10,8 @@ use crate::rule::Rule;
 /// use quorate_core::Portion;
 /// use quorate_law::{Escrow, Rule};
 /// let [policy, key] = [10_000, 90].map(|limit| Rule::FixedWindow { limit, window: 60 });
-/// let units = |is_per_key| Escrow { size: Portion::Ppm(50_000), is_per_key, has_caller_limits: false }.units(policy, key);
-/// assert_eq!([units(true), units(false)], [5, 500]);
+/// let escrow = |is_per_key| Escrow { size: Portion::Ppm(50_000), is_per_key, has_caller_limits: false, spares_slow_keys: true };
+/// assert_eq!([true, false].map(|is_per_key| escrow(is_per_key).units(policy, key)), [5, 500]);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Escrow {
@@ -22,6 +22,8 @@ pub struct Escrow {
     pub is_per_key: bool,
     /// Whether the policy has `caller_limit`. A percentage is then rounded down, and a forfeit changes no key's usage.
     pub has_caller_limits: bool,
+    /// Whether a key that recovers more slowly than the policy's pays no forfeit, as from version 9 on.
+    pub spares_slow_keys: bool,
 }
 
 impl Escrow {

@@ -50,8 +50,8 @@ impl Limiter {
             Rule::FirstUse { limit, window } => {
                 Limiter::FixedWindow(FixedWindow::new(limit, Windows::FirstUse(window)))
             }
-            Rule::Calendar { limit, calendar } => {
-                Limiter::FixedWindow(FixedWindow::new(limit, Windows::Calendar(calendar)))
+            Rule::Calendar { limit, calendar, own } => {
+                Limiter::FixedWindow(FixedWindow::new(limit, Windows::Calendar(calendar, own)))
             }
             Rule::Concurrency { limit, ttl } => Limiter::Concurrency(Concurrency::new(limit, ttl)),
             Rule::SlidingLog { limit, window } => Limiter::SlidingLog(SlidingLog::new(limit, window)),
@@ -71,6 +71,17 @@ impl Limiter {
     /// Returns the end of a fixed window, and the units used in it.
     pub fn window_total(&self) -> Option<(Time, u128)> {
         if let Limiter::FixedWindow(window) = self { Some(window.total()) } else { None }
+    }
+
+    /// Returns the units that count in a window or a log, rounded up.
+    pub(crate) fn used(&self) -> Option<BigInt> {
+        let free = match self {
+            Limiter::FixedWindow(model) => model.free(),
+            Limiter::SlidingLog(model) => model.free(),
+            Limiter::SlidingCounter(model) => model.free(),
+            _ => return None,
+        };
+        Some(self.limit() - free.floor().to_integer())
     }
 
     /// Returns a copy of the key advanced to `t` with no requests in between.

@@ -12,7 +12,6 @@ use quorate_core::{
 use crate::charge::Charge;
 use crate::key::Key;
 use crate::numbers::Time;
-use crate::rule::Rule;
 use crate::wallet::{Moment, Wallet};
 
 const FINAL_TOTALS: usize = 3;
@@ -30,9 +29,9 @@ pub struct Total {
     pub used: u128,
     /// The part of `used` that was taken from lots, or is owed.
     pub from_credits: u64,
-    /// The key's limit at the end, unless it was unlimited.
+    /// The key's limit, unless it is unlimited. After the end, its last under `plan`.
     pub limit: Option<u64>,
-    /// The key's plan at the end.
+    /// The key's plan if that covers the units beyond credits, and otherwise the latest that did.
     pub plan: Option<String>,
     /// Whether the total can no longer change.
     pub is_final: bool,
@@ -47,6 +46,8 @@ pub struct Meter {
     billed: Key,
     /// The key with that override, which decides the checks meanwhile.
     interim: Option<Key>,
+    /// The plan that the running total named at the last change of plan, and the units that it covers.
+    cover: Option<(Option<String>, u64)>,
     /// The IDs of the charges in the running total.
     charges: Vec<u64>,
     /// The IDs of the charges that `interim` has counted.
@@ -74,13 +75,14 @@ impl Total {
 impl Meter {
     /// Creates the model of a key that was never used.
     pub fn new(policy: &PolicyDef) -> Meter {
-        let billed = Key::new(Rule::from(&policy.algorithm));
+        let billed = Key::under(policy, ShardVersion::NEWEST);
         let (charges, interim_charges, ended, cleared, wallet, paid) = Default::default();
         Meter {
             now: 0,
             policy: policy.clone(),
             billed,
             interim: None,
+            cover: None,
             charges,
             interim_charges,
             ended,
@@ -92,9 +94,10 @@ impl Meter {
         }
     }
 
-    /// Follows the rules for credits of a shard at `version`, instead of the newest.
+    /// Follows the rules of a shard at `version`, instead of the newest.
     pub fn set_version(&mut self, version: ShardVersion) {
         self.wallet.set_version(version);
+        self.keys().for_each(|key| key.upgrade(version));
     }
 
     /// Returns what each of the [totals](Self::totals) still owes.
@@ -120,6 +123,25 @@ impl Meter {
 
     /// Returns the running total.
     pub fn running(&self) -> Total {
+        let total = self.under_present_plan();
+        Total { plan: self.earlier_cover().map_or(total.plan, |(plan, _)| plan), ..total }
+    }
+
+    /// Returns the units that the key's plan covers. An override can raise them, but not lower them.
+    fn covered(&self) -> u64 {
+        let limit = self.under_present_plan().limit.filter(|_| !self.billed.has_unlimited_plan());
+        limit.map_or(u64::MAX, |limit| limit.max(self.billed.own_rule().units()))
+    }
+
+    /// Returns the earlier plan, if the present one does not cover the total and that one covers it or more.
+    fn earlier_cover(&self) -> Option<(Option<String>, u64)> {
+        let total = self.under_present_plan();
+        let units = (total.used as u64).saturating_sub(total.from_credits);
+        let is_covered = total.plan.is_some() && units <= self.covered();
+        self.cover.clone().filter(|(_, limit)| !is_covered && (units <= *limit || self.covered() < *limit))
+    }
+
+    fn under_present_plan(&self) -> Total {
         let (end, used) = self.billed.window_total().expect("only fixed windows are recorded");
         let is_limited = self.billed.mode(Mode::Enforce) == Mode::Enforce;
         let limit = is_limited.then(|| self.billed.limit().try_into().expect("a limit fits"));
@@ -226,6 +248,7 @@ impl Meter {
         if used < u128::from(from_credits) {
             self.billed.adjust(from_credits as i64 - used as i64);
         }
+        self.cover.take_if(|_| used == 0 && from_credits == 0);
     }
 
     /// Advances the key's time to `t`.
@@ -264,9 +287,11 @@ impl Meter {
     fn close(&mut self, end: Time) {
         let charges = std::mem::take(&mut self.charges);
         if self.running().used > 0 {
-            self.ended.push((Total { end, ..self.running() }, charges));
+            let earlier = self.earlier_cover().map(|(_, limit)| Some(limit).filter(|limit| *limit < u64::MAX));
+            self.ended.push((Total { end, limit: earlier.unwrap_or(self.running().limit), ..self.running() }, charges));
             self.numbers.insert(end, self.number);
         }
+        self.cover = None;
         self.number += 1;
     }
 
@@ -329,9 +354,15 @@ impl Meter {
         true
     }
 
+    /// Returns whether a reset is refused unless it is forced.
+    pub fn reset_needs_force(&self) -> bool {
+        self.billed.version().rules().guarded_resets && self.running().used > 0
+    }
+
     /// Clears the running total, and returns it.
     pub fn reset(&mut self) -> u128 {
         let Total { end, used, .. } = self.running();
+        self.cover = None;
         self.cleared.push((end, std::mem::take(&mut self.charges)));
         self.number += 1;
         self.keys().for_each(Key::reset);
@@ -358,20 +389,26 @@ impl Meter {
         self.change(|key| key.change_policy(policy));
     }
 
-    /// Advances to the instant of `change`, and applies it.
-    pub fn change_plan(&mut self, change: &ScheduledChange) {
+    /// Advances to the instant of `change`, and applies it. `all` are the shard's policies.
+    pub fn change_plan(&mut self, change: &ScheduledChange, all: &[PolicyDef]) {
         self.pass(change.at.0.into());
         let policy = self.policy.clone();
-        if self.billed.ends_period(change, &policy) {
+        let period = self.billed.period_change(change, &policy, all);
+        if period.ends {
             self.close(self.now);
             self.reset();
         }
-        self.change(|key| key.assign(change.assignment.clone(), &policy, false));
+        let total = self.under_present_plan();
+        let new_plan = change.assignment.as_ref().map(|it| &*it.plan).filter(|plan| policy.plan(plan).is_some());
+        if self.billed.version().rules().covering_plans && total.used > 0 && total.plan.as_deref() != new_plan {
+            self.cover = self.earlier_cover().or(Some((total.plan, self.covered())));
+        }
+        self.change(|key| key.assign_in(Some(period), change.assignment.clone(), &policy, false));
     }
 
     /// Like [`change_plan`](Self::change_plan), for a change that comes from a sync.
-    pub fn sync_plan(&mut self, change: &ScheduledChange) {
-        self.change_plan(&self.billed.synced(change, &self.policy));
+    pub fn sync_plan(&mut self, change: &ScheduledChange, all: &[PolicyDef]) {
+        self.change_plan(&self.billed.synced(change, &self.policy), all);
     }
 
     /// Changes the key's numbers, and moves the running total into the window that then bills it.

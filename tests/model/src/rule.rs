@@ -4,6 +4,7 @@ use quorate_core::{AlgorithmDef, Override, Rate};
 
 use crate::calendar::Calendar;
 use crate::numbers::Time;
+use crate::period::OwnPeriod;
 
 /// An algorithm with its parameters. Rates are `units` per `period`.
 ///
@@ -20,7 +21,7 @@ pub enum Rule {
     SlidingCounter { limit: u64, window: Time },
     TokenBucket { capacity: u64, units: u64, period: Time },
     LeakyBucket { queue: u64, units: u64, period: Time },
-    Calendar { limit: u64, calendar: Calendar },
+    Calendar { limit: u64, calendar: Calendar, own: Option<OwnPeriod> },
     Concurrency { limit: u64, ttl: Time },
 }
 
@@ -39,7 +40,7 @@ impl From<&AlgorithmDef> for Rule {
                 Rule::LeakyBucket { queue, units: rate.units, period: rate.period.0.into() }
             }
             AlgorithmDef::CalendarWindow { limit, ref calendar, .. } => {
-                Rule::Calendar { limit, calendar: calendar.into() }
+                Rule::Calendar { limit, calendar: calendar.into(), own: None }
             }
             AlgorithmDef::Concurrency { limit, ttl } => Rule::Concurrency { limit, ttl: ttl.0.into() },
             ref other => panic!("the model does not know the algorithm {other:?}"),
@@ -72,9 +73,13 @@ impl Rule {
                 let (units, period) = rate_or(value.rate, (units, period));
                 Rule::LeakyBucket { queue: value.queue.unwrap_or(queue), units, period }
             }
-            Rule::Calendar { limit, calendar } => match value.window {
+            Rule::Calendar { limit, calendar, own } => match value.window {
                 Some(window) => Rule::FixedWindow { limit: limit_or(limit), window: window.0.into() },
-                None => Rule::Calendar { limit: limit_or(limit), calendar: calendar.anchored(value.anchor) },
+                None => Rule::Calendar {
+                    limit: limit_or(limit),
+                    calendar: calendar.anchored(value.anchor),
+                    own: own.filter(|_| value.anchor.is_none()),
+                },
             },
             Rule::Concurrency { limit, ttl } => Rule::Concurrency { limit: limit_or(limit), ttl },
         }
@@ -93,6 +98,42 @@ impl Rule {
             }
             _ => false,
         }
+    }
+
+    /// Returns the limit, the capacity or the queue.
+    pub(crate) fn units(&self) -> u64 {
+        match *self {
+            Rule::FixedWindow { limit, .. }
+            | Rule::FirstUse { limit, .. }
+            | Rule::SlidingLog { limit, .. }
+            | Rule::SlidingCounter { limit, .. }
+            | Rule::Calendar { limit, .. }
+            | Rule::Concurrency { limit, .. } => limit,
+            Rule::TokenBucket { capacity, .. } => capacity,
+            Rule::LeakyBucket { queue, .. } => queue,
+        }
+    }
+
+    /// Returns the units that the rule restores, and the time that takes. A calendar has its longest window.
+    pub(crate) fn rate(&self) -> (Time, Time) {
+        match *self {
+            Rule::FixedWindow { limit, window }
+            | Rule::FirstUse { limit, window }
+            | Rule::SlidingLog { limit, window }
+            | Rule::SlidingCounter { limit, window }
+            | Rule::Concurrency { limit, ttl: window } => (limit.into(), window),
+            Rule::Calendar { limit, calendar, .. } => (limit.into(), calendar.period.nominal_window().0.into()),
+            Rule::TokenBucket { units, period, .. } | Rule::LeakyBucket { units, period, .. } => (units.into(), period),
+        }
+    }
+
+    /// Returns whether a key recovers more slowly under this rule than under `other`.
+    pub fn recovers_slower_than(&self, other: &Rule) -> bool {
+        let time = |rule: &Rule| match (rule.capacity(), rule.rate()) {
+            (Some(capacity), (units, period)) => (Time::from(capacity) * period + units - 1) / units,
+            (None, (_, window)) => window,
+        };
+        self.refills_slower_than(other) || time(self).min(i64::MAX.into()) > time(other)
     }
 
     /// Returns whether both rules have the same algorithm. Calendar and first-use windows are fixed windows.

@@ -40,21 +40,32 @@ impl Subscriber {
         true
     }
 
+    /// Returns `change` with the key's anchor if it names none, as from version 9 on. `kept` is that of a lost plan.
+    pub fn with_kept_anchor(&self, change: &PlanChange, kept: Option<Anchor>) -> PlanChange {
+        let Some(new) = change.assignment() else { return change.clone() };
+        let new = new.clone().with_anchor(new.anchor.or(self.anchor(kept)));
+        PlanChange::assign(new).with_at(change.at).with_end_period(change.end_period).with_as_of(change.as_of)
+    }
+
+    fn anchor(&self, kept: Option<Anchor>) -> Option<Anchor> {
+        self.0.assignment.as_ref().map_or(kept, |it| it.anchor)
+    }
+
     /// Returns the two [requests](Self::request) that `sync` amounts to at `now`: the present state, and the next change or an
-    /// unscheduling. [`Key::synced`](crate::Key::synced) decides which windows they end.
-    pub fn changes_of(&self, sync: &PlanSync, now: Stamp) -> [PlanChange; 2] {
+    /// unscheduling. [`Key::synced`](crate::Key::synced) decides which windows they end. `kept` is the anchor of a lost plan.
+    pub fn changes_of(&self, sync: &PlanSync, now: Stamp, kept: Option<Anchor>) -> [PlanChange; 2] {
         let key = &*self.0.key;
         let change = |plan: Option<&str>, anchor: Option<Anchor>| match plan {
             Some(plan) => PlanChange::assign(Assignment::new(key, plan).with_anchor(anchor)),
             None => PlanChange::unassign(key),
         };
-        let anchor = sync.anchor.or(self.0.assignment.as_ref().and_then(|it| it.anchor));
+        let anchor = sync.anchor.or(self.anchor(kept));
         let present = change(sync.plan.as_deref(), anchor);
         let Some(next) = &sync.next else { return [present, PlanChange::unschedule(key)] };
         if next.at == ChangeTime::Now || matches!(next.at, ChangeTime::At { instant, .. } if instant <= now) {
             return [change(next.plan.as_deref(), next.anchor.or(anchor)), PlanChange::unschedule(key)];
         }
-        // A key loses its anchor with its plan.
+        // An anchor that the key loses now does not return with the next plan.
         let kept = if sync.plan.is_some() { anchor } else { sync.anchor };
         [present, change(next.plan.as_deref(), next.anchor.or(kept)).with_at(next.at)]
     }

@@ -6,6 +6,7 @@ use num_traits::Zero;
 
 use crate::calendar::Calendar;
 use crate::numbers::{Time, floor_at_zero, fraction, minus, rational};
+use crate::period::OwnPeriod;
 
 /// The most that an adjustment may take the sum of a sliding log to.
 const ADJUSTED_LOG_MAX: u64 = 200_000;
@@ -14,7 +15,7 @@ const ADJUSTED_LOG_MAX: u64 = 200_000;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Windows {
     Aligned(Time),
-    Calendar(Calendar),
+    Calendar(Calendar, Option<OwnPeriod>),
     /// A window of this length starts with a charge while none runs.
     FirstUse(Time),
 }
@@ -24,7 +25,8 @@ impl Windows {
         match self {
             Windows::Aligned(window) => (t / window + 1) * window,
             Windows::FirstUse(window) => t + window,
-            Windows::Calendar(calendar) => calendar.end_after(t),
+            Windows::Calendar(calendar, Some(own)) => own.end_after(calendar, t),
+            Windows::Calendar(calendar, None) => calendar.end_after(t),
         }
     }
 }

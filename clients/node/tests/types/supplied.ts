@@ -14,6 +14,6 @@ declare global {
   const client: quorate.Client;
   const expressMiddleware: typeof quorate.expressMiddleware;
   const customer: string;
-  const billing: { subscription(id: string): Promise<{ isActive: boolean; plan: string; anchor?: Date; cancelAt?: Date }> };
+  const billing: { subscription(id: string): Promise<{ status: string; plan: string; anchor?: Date; nextPlan?: string; changesAt?: Date }> };
   const reports: { find(name: unknown): Promise<object | undefined>; createOnce(name: unknown, body: unknown): Promise<object> };
 }

@@ -263,14 +263,22 @@ def unblock(self: BaseClient, policy: str, key: Key) -> Call[Unblocked]:
     return self._connection.unblock(policy, key)
 
 
-def reset(self: BaseClient, policy: str, key: Key, *, timeout: Seconds | None = None) -> Call[bool | None]:
-    """Clears a key's usage and lifts its block, and returns whether it had any. It needs the right to reset."""
-    return self._connection.reset(policy, key, timeout)
+def reset(
+    self: BaseClient, policy: str, key: Key, *, force: bool = False, timeout: Seconds | None = None
+) -> Call[bool | None]:
+    """Clears a key's usage and lifts its block, and returns whether it had any. It needs the right to reset.
+
+    Args:
+        force: Whether to take recorded usage off the invoice. Otherwise a key with any raises `NeedsForceError`.
+    """
+    return self._connection.reset(policy, key, timeout, force)
 
 
-def reset_outcome(self: BaseClient, policy: str, key: Key, *, timeout: Seconds | None = None) -> Call[ResetOutcome]:
+def reset_outcome(
+    self: BaseClient, policy: str, key: Key, *, force: bool = False, timeout: Seconds | None = None
+) -> Call[ResetOutcome]:
     """Like `reset`, and also returns the recorded total that was cleared."""
-    return self._connection.reset_outcome(policy, key, timeout)
+    return self._connection.reset_outcome(policy, key, timeout, force)
 
 
 def assign_plan(

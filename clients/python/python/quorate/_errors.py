@@ -56,7 +56,7 @@ class StaleRevisionError(Error):
 
 
 class NeedsForceError(Error):
-    """The key has recorded totals or a balance, so it was not erased."""
+    """The key has recorded totals or a balance, so it was not erased or reset."""
 
 
 class ClosedError(Error):

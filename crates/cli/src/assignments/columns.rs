@@ -1,7 +1,7 @@
 //! Finds the columns of a file of assignments, and hands each row's values to the [`Collector`].
 
 use super::error::{FileError, RowError};
-use super::rows::{Collector, Values, is_absent};
+use super::rows::{Collector, Values, is_absent, is_rounded};
 use super::{FIELDS, Layout};
 use crate::input::json::{Fidelity, Picker};
 use crate::input::lines::{Line, Lines};
@@ -62,7 +62,7 @@ fn find_anchor(unused: &[&Sampled], out: &mut Collector<'_>) -> Result<Option<St
     }
     if !similar.is_empty() {
         return Err(out.bad_columns(format!(
-            "the anchor could be in {}; name its column with --anchor, or pass --no-anchor to give the keys no anchors",
+            "the anchor could be in {}; name its column with --anchor, or pass --no-anchor to read none",
             list(&similar)
         )));
     }
@@ -190,8 +190,7 @@ fn cells(
     if cells.iter().any(|text| text.contains('\n')) {
         return Err(RowError::OpenQuote);
     }
-    // An exported key of this form has an apostrophe.
-    if key.contains("E+") && key.replace(',', ".").parse::<f64>().is_ok() {
+    if is_rounded(key) {
         return Err(RowError::RoundedKey(key.into()));
     }
     Ok(cells.map(unguarded))

@@ -20,6 +20,7 @@ pub(crate) use self::backtest::BacktestLayout;
 pub(crate) use self::error::{FileError, Messages};
 pub(crate) use self::filter::Condition;
 use self::rows::Collector;
+pub(crate) use self::rows::{is_absent, is_rounded};
 use crate::input::date_order::DateOrder;
 use crate::input::epoch::TimeUnit;
 use crate::input::json;

@@ -22,8 +22,13 @@ use crate::input::names::quoted;
 pub(super) type Values = [String; FIELDS.len()];
 
 /// Returns whether `text` is empty, or a database's word for that.
-pub(super) fn is_absent(text: &str) -> bool {
+pub(crate) fn is_absent(text: &str) -> bool {
     matches!(text, "" | "-" | "\\N") || text.eq_ignore_ascii_case("null")
+}
+
+/// Returns whether a spreadsheet has turned a long ID into `text`. An exported one of this form has an apostrophe.
+pub(crate) fn is_rounded(text: &str) -> bool {
+    text.contains("E+") && text.replace(',', ".").parse::<f64>().is_ok()
 }
 
 pub(super) struct Collector<'a> {

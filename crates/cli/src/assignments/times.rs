@@ -83,14 +83,17 @@ pub(crate) fn parse_instant(text: &str) -> Result<Stamp, InvalidTime> {
     Times::default().instant(text, 0)
 }
 
-/// Parses an instant, `period-end`, or the word for the flag's default, such as `now`.
+/// Parses an instant that has a zone, `period-end`, or the word for the flag's default, such as `now`.
 pub(crate) fn parse_when<T: From<Stamp> + Default>(
     text: &str,
     period_end: T,
     default: &str,
 ) -> Result<T, ArgumentError> {
-    match parse_instant(text) {
-        Ok(instant) => Ok(T::from(instant)),
+    match Times::default().read(text, 0) {
+        Ok((at, Some(_))) => Ok(T::from(Stamp(at as i64))),
+        Ok(_) => Err(ArgumentError::Rule(
+            "it has no time zone, so it could be a day early or late; write an instant, such as 2026-04-01T00:00:00-07:00".into(),
+        )),
         Err(_) if names::is(text, "period-end") => Ok(period_end),
         Err(_) if names::is(text, default) => Ok(T::default()),
         Err(error) => Err(ArgumentError::Rule(format!("it is not period-end, nor a time: {error}").into())),

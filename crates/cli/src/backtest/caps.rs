@@ -2,10 +2,6 @@
 
 /// Maximum size of the records that are sorted in memory at once.
 pub(super) const SORT_RUN_BYTES: usize = 32 << 20;
-/// Size of the read buffer of each sorted run while the runs are merged.
-pub(super) const MERGE_BUFFER_BYTES: usize = 64 << 10;
-/// Maximum number of bytes that a spool keeps in memory before it writes them to its temporary file.
-pub(super) const SPOOL_BYTES: usize = 4 << 20;
 /// Maximum size of the per-key denial counts in memory. Counts beyond it go to a temporary file.
 pub(super) const DENIED_KEY_BYTES: usize = 32 << 20;
 /// Maximum number of nested wrappers around a log's lines.

@@ -9,7 +9,7 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use super::caps::{DENIED_KEY_BYTES, TOP_KEYS};
 use super::sort::{Record, Sorter};
-use super::spool::SpoolError;
+use crate::sort::spool::SpoolError;
 
 /// The approximate memory of one count, without the text of its key.
 const ENTRY_BYTES: usize = 64;

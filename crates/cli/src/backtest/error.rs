@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use quorate_core::text::escape;
 
-use super::spool::SpoolError;
 use crate::assignments::FileError;
 use crate::policies::PolicyFileError;
+use crate::sort::spool::SpoolError;
 
 /// An error that stopped a backtest.
 #[derive(Debug, thiserror::Error)]

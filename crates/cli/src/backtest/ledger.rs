@@ -6,7 +6,7 @@
 use quorate_core::{Charge, Cost, Fingerprint, Index, PolicyId, Position, Stamp};
 
 use super::replay::Granted;
-use super::spool::{Spool, SpoolError, damaged, put_varint, take_varint};
+use crate::sort::spool::{Spool, SpoolError, damaged, put_varint, take_varint};
 
 const SLOT_BYTES: u64 = 8;
 /// The slot of a line that charged nothing. Other slots hold a record's offset, above its length.

@@ -19,7 +19,6 @@ mod report;
 mod series;
 mod sizing;
 mod sort;
-mod spool;
 mod summary;
 mod timeline;
 mod trace;
@@ -52,6 +51,7 @@ pub(crate) struct Job {
     /// The path of the HTML report to write.
     pub(crate) report: Option<PathBuf>,
     pub(crate) shows_progress: bool,
+    pub(crate) version: quorate_core::ShardVersion,
 }
 
 #[derive(Debug)]
@@ -162,7 +162,8 @@ impl Job {
 
     fn install(&self, file: &PolicyFile) -> Result<Replay, RunError> {
         let rejected = |line, message| RunError::Line { file: policies::name(&self.policies), line, message };
-        let mut replay = Replay::new(file.defs.clone()).map_err(|error| rejected(1, error.to_string()))?;
+        let mut replay =
+            Replay::at_version(file.defs.clone(), self.version).map_err(|error| rejected(1, error.to_string()))?;
         for spec in &file.overrides {
             replay.set_override(Stamp(0), spec).map_err(|error| rejected(spec.line, error.to_string()))?;
         }

@@ -105,10 +105,15 @@ pub(super) struct CheckOutcome {
 impl Replay {
     /// Creates a shard with `policies` installed.
     pub(super) fn new(policies: Vec<PolicyDef>) -> Result<Replay, ReplayError> {
+        Replay::at_version(policies, ShardVersion::NEWEST)
+    }
+
+    /// Like [`new`](Self::new), with the rules of `version`.
+    pub(super) fn at_version(policies: Vec<PolicyDef>, version: ShardVersion) -> Result<Replay, ReplayError> {
         let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
         shard.sweep_by_commands_only();
         let mut replay = Replay { shard, last_index: 0, index_by_name: HashMap::new(), assigned: Assigned::new() };
-        replay.apply_entry(&ShardEntry::Upgrade(ShardVersion::NEWEST))?;
+        replay.apply_entry(&ShardEntry::Upgrade(version))?;
         // Lift the shard's capacity limits: only the machine's memory bounds a backtest.
         let bounds = Bounds { keys: u64::MAX, log_bytes: u64::MAX, ..Bounds::default() };
         replay.apply(Stamp(0), &ShardCommand::Bounds(bounds))?;

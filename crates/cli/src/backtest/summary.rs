@@ -12,8 +12,8 @@ use super::log::{Filter, Selected, Skipped};
 use super::replay::Assigned;
 use super::series::Series;
 use super::sort::Sorted;
-use super::spool::SpoolError;
 use crate::human::count;
+use crate::sort::spool::SpoolError;
 
 /// Number of most-denied keys listed for each policy.
 const KEYS_SHOWN: usize = 5;

@@ -15,7 +15,6 @@ use super::ledger::{Entry, Ledger};
 use super::progress::Progress;
 use super::replay::{CheckResult, RefusedLimit, Replay, ReplayError, validate_plans};
 use super::sort::{Record, Sorter};
-use super::spool::SpoolError;
 use super::summary::{Results, Tally, Verdict};
 use super::timeline::Timeline;
 use super::trace::{CheckEvent, Event, EventKind, NamedLimit};
@@ -25,6 +24,7 @@ use crate::input::caps::LOG_LINE_BYTES;
 use crate::input::lines::{INVALID_BYTES, Line, Lines};
 use crate::input::source::Source;
 use crate::policies;
+use crate::sort::spool::SpoolError;
 
 /// The advice for a file whose first line is not an event.
 const LOG_ADVICE: &str = "; to replay an access log or an export, use --log instead of --trace";

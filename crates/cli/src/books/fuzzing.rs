@@ -24,11 +24,11 @@ pub fn export(policy: &str, books: v1::KeyBooks) -> Result<[String; 2], Box<dyn 
 
 /// Returns the sums of each key in the exports at `paths`, as `credits reconcile` prints them in JSON.
 pub fn sums(paths: &[&Path]) -> Result<Vec<Value>, Box<dyn Error>> {
-    let mut ledger = Ledger::new(caps::LEDGER_BYTES);
+    let mut ledger = Ledger::new(caps::LEDGER_RUN_BYTES);
     for path in paths {
         read(path, &mut ledger)?;
     }
     ledger.gaps().for_each(drop);
     // A `Value` cannot take an `i128` beyond 64 bits, but parses its text.
-    ledger.into_sums().map(|sums| Ok(serde_json::from_str(&serde_json::to_string(&sums)?)?)).collect()
+    ledger.close()?.sums()?.map(|sums| Ok(serde_json::from_str(&serde_json::to_string(&sums?)?)?)).collect()
 }

@@ -1,27 +1,27 @@
-//! Keeps the latest row of each thing, and adds them up for each key.
+//! Sorts the rows of all exports, and adds up the latest row of each thing for each key.
+//!
+//! A row is sorted as bytes, so that the rows of a key follow each other, and those of a thing are in the order of time:
+//!
+//! ```text
+//! policy, key │ ID, kind, start │ at │ amounts
+//! ```
 
-use std::cmp::Ordering;
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use jiff::civil::Date;
-use jiff::tz::Offset;
-use serde::Serialize;
 
-use super::row::{ExportRow, Kind, instant};
-use crate::human::signed;
-use crate::listing::{Row, guarded};
+use super::exports::Exports;
+use super::row::{ExportRow, instant};
+use super::sums::Sums;
+use crate::caps;
+use crate::sort::spool::{SpoolError, damaged, put_varint, take_varint};
+use crate::sort::{Merge, RECORD_BYTES, Sorted, Sorter, Ties};
 
-/// The accounted size of a thing or a key, without its text.
-const ENTRY_BYTES: usize = 160;
-
-const DAY_SECONDS: i64 = 86_400;
-/// The longest time between two exports after which the second still has everything that has ended since the first.
-pub(super) const GAP_DAYS: i64 = 39;
-
-/// A row's kind, ID and start.
-type Thing = (Kind, String, Option<Timestamp>);
+/// The byte after a text, whose own bytes are raised by 1 so that it sorts before them.
+const END_OF_TEXT: u8 = 0;
+/// The length of a time in a record.
+const TIME_BYTES: usize = 8;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LedgerError {
@@ -29,190 +29,143 @@ pub(super) enum LedgerError {
     Time(&'static str),
     #[error("the lot's `units` are not `spent` + `lost` + `left`; use the file as it was exported")]
     Lot,
-    #[error("the exports have too many rows for memory; split them by key, and reconcile each part")]
-    Full,
-}
-
-struct Latest {
-    at: Timestamp,
-    amounts: [u64; 7],
-}
-
-/// The times at which one policy was exported.
-#[derive(Default)]
-struct Exports {
-    /// The days since the epoch.
-    days: BTreeSet<i64>,
-    /// The earliest row of the file that is being read.
-    start_of_file: Option<Timestamp>,
-    /// The earliest row of the latest file. A key that has no later row is not in that export.
-    start_of_latest: Option<Timestamp>,
+    #[error("the policy, the key or the ID is longer than any in an export; use the file as it was exported")]
+    TooLong,
+    #[error("the rows have too many different policies and times to be exports; reconcile each policy by itself")]
+    TooManyTimes,
+    #[error(transparent)]
+    Spool(#[from] SpoolError),
 }
 
 pub(super) struct Ledger {
     /// By policy.
     exports: BTreeMap<String, Exports>,
-    /// By policy and key.
-    keys: BTreeMap<(String, String), Vec<(Thing, Latest)>>,
-    free_bytes: usize,
-    /// The number of rows that were added, including those that are not kept.
+    times: usize,
+    sorter: Sorter,
+    record: Vec<u8>,
     pub(super) rows: u64,
 }
 
 impl Ledger {
-    pub(super) fn new(max_bytes: usize) -> Ledger {
-        Ledger { exports: BTreeMap::new(), keys: BTreeMap::new(), free_bytes: max_bytes, rows: 0 }
+    /// Creates a ledger that sorts `run_bytes` at once.
+    pub(super) fn new(run_bytes: usize) -> Ledger {
+        let sorter = Sorter::new(run_bytes, Ties::ByBytes);
+        Ledger { exports: BTreeMap::new(), times: 0, sorter, record: Vec::new(), rows: 0 }
     }
 
-    /// Keeps `row`, unless the ledger has a later one of its thing.
     pub(super) fn add(&mut self, row: ExportRow) -> Result<(), LedgerError> {
-        let new = Latest { at: row.at.parse().map_err(|_| LedgerError::Time("at"))?, amounts: row.amounts() };
-        let start = row.start.map(|start| start.parse()).transpose().map_err(|_| LedgerError::Time("start"))?;
+        let micros =
+            |text: &str, name| text.parse().map(Timestamp::as_microsecond).map_err(|_| LedgerError::Time(name));
+        let at_us = micros(&row.at, "at")?;
+        let start_us = row.start.as_deref().map_or(Ok(i64::MIN), |start| micros(start, "start"))?;
         if u128::from(row.units) != [row.spent, row.lost, row.left].map(u128::from).iter().sum::<u128>() {
             return Err(LedgerError::Lot);
         }
+        self.record.clear();
+        for text in [&row.policy, &row.key, &row.id] {
+            // UTF-8 has no byte 0xff.
+            self.record.extend(text.bytes().map(|byte| byte + 1).chain([END_OF_TEXT]));
+        }
+        self.record.push(row.kind as u8);
+        self.record.extend([start_us, at_us].into_iter().flat_map(|us| (us ^ i64::MIN).to_be_bytes()));
+        row.amounts().into_iter().for_each(|amount| put_varint(&mut self.record, amount));
+        if self.record.len() > RECORD_BYTES || row.policy.len() > quorate_core::caps::POLICY_NAME_BYTES {
+            return Err(LedgerError::TooLong);
+        }
+        self.times += usize::from(self.exports.entry(row.policy).or_default().add(at_us));
+        if self.times > caps::LEDGER_TIMES || self.exports.len() > quorate_core::caps::POLICIES {
+            return Err(LedgerError::TooManyTimes);
+        }
         self.rows += 1;
-        let exports = self.exports.entry(row.policy.clone()).or_default();
-        exports.start_of_file = Some(exports.start_of_file.map_or(new.at, |start| start.min(new.at)));
-        let is_new_day = exports.days.insert(new.at.as_second().div_euclid(DAY_SECONDS));
-        let mut bytes = if is_new_day { ENTRY_BYTES + row.policy.len() } else { 0 };
-        let things = match self.keys.entry((row.policy, row.key)) {
-            Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => {
-                bytes += ENTRY_BYTES + entry.key().0.len() + entry.key().1.len();
-                entry.insert(Vec::new())
-            }
-        };
-        let thing = (row.kind, row.id, start);
-        match things.binary_search_by(|(known, _)| known.cmp(&thing)) {
-            Ok(place) if things[place].1.at <= new.at => things[place].1 = new,
-            Ok(_) => {}
-            Err(place) => {
-                bytes += ENTRY_BYTES + thing.1.len();
-                things.insert(place, (thing, new));
-            }
-        }
-        self.free_bytes = self.free_bytes.checked_sub(bytes).ok_or(LedgerError::Full)?;
-        Ok(())
+        Ok(self.sorter.push(0, &self.record)?)
     }
 
-    pub(super) fn end_file(&mut self) {
-        for exports in self.exports.values_mut() {
-            exports.start_of_latest = exports.start_of_latest.max(exports.start_of_file.take());
-        }
+    /// Says that the next row is of another export.
+    pub(super) fn end_export(&mut self) {
+        self.exports.values_mut().for_each(Exports::end_export);
     }
 
-    /// Returns each policy that went without an export for more than [`GAP_DAYS`], with the last day before that.
+    /// Returns each policy that went without an export for too long, with the last day before that.
     pub(super) fn gaps(&self) -> impl Iterator<Item = (&str, Date)> {
-        self.exports.iter().flat_map(|(policy, Exports { days, .. })| {
-            let gaps = days.iter().zip(days.iter().skip(1)).filter(|(day, next)| *next - *day > GAP_DAYS);
-            let starts = gaps.filter_map(|(day, _)| Timestamp::from_second(day * DAY_SECONDS).ok());
-            starts.map(|start| (&**policy, Offset::UTC.to_datetime(start).date()))
-        })
+        self.exports.iter().flat_map(|(policy, exports)| exports.gaps().map(move |day| (&**policy, day)))
     }
 
+    pub(super) fn close(self) -> Result<Books, SpoolError> {
+        let latest = self.exports.into_iter().map(|(policy, exports)| (policy, exports.start_of_latest()));
+        Ok(Books { latest_starts: latest.collect(), sorted: self.sorter.finish()? })
+    }
+}
+
+/// The sorted rows.
+pub(super) struct Books {
+    sorted: Sorted,
+    /// The start of each policy's latest export.
+    latest_starts: BTreeMap<String, i64>,
+}
+
+impl Books {
     /// Returns the sums of each key, ordered by policy and key.
-    pub(super) fn into_sums(self) -> impl Iterator<Item = Sums> {
-        self.keys.into_iter().map(move |((policy, key), things)| {
-            let sum = |column: usize| things.iter().map(|(_, row)| i128::from(row.amounts[column])).sum::<i128>();
-            let [units, spent, lost, left, used, from_credits, debt] = std::array::from_fn(sum);
-            let difference = spent + debt - from_credits;
-            let at = things.iter().map(|(_, row)| row.at).max();
-            // Every export has each lot with units left, and each debt.
-            let latest = at.max(self.exports[&policy].start_of_latest);
-            let unseen = things.iter().filter(|(_, row)| Some(row.at) < latest).map(|(_, row)| row.amounts);
-            let unseen = unseen.map(|[_, _, _, left, _, _, debt]| i128::from(left) + i128::from(debt)).sum();
-            let at = at.map(instant).unwrap_or_default();
-            Sums { policy, key, units, spent, lost, left, used, from_credits, debt, difference, unseen, at }
-        })
+    pub(super) fn sums(&self) -> Result<impl Iterator<Item = Result<Sums, SpoolError>>, SpoolError> {
+        let (mut merge, mut ahead) = (self.sorted.reader()?, Row::default());
+        ahead.read(&mut merge)?;
+        let next = move || (!ahead.name.is_empty()).then(|| self.add_up(&mut merge, &mut ahead));
+        Ok(std::iter::from_fn(next))
+    }
+
+    /// Adds up the key whose first row is `ahead`, and leaves the first row of the next key there.
+    fn add_up(&self, merge: &mut Merge<'_>, ahead: &mut Row) -> Result<Sums, SpoolError> {
+        let (mut sums, mut row, mut last_us) = (Sums::default(), Row::default(), i64::MIN);
+        loop {
+            std::mem::swap(&mut row, ahead);
+            ahead.read(merge)?;
+            if ahead.name != row.name {
+                if row.at_us > last_us {
+                    sums.miss_all();
+                    last_us = row.at_us;
+                }
+                sums.add(row.amounts, row.at_us < last_us);
+            }
+            if ahead.key() != row.key() {
+                break;
+            }
+        }
+        let text = |bytes: &[u8]| String::from_utf8(bytes.iter().map(|byte| byte - 1).collect()).map_err(|_| damaged());
+        let mut texts = row.key().split(|byte| *byte == END_OF_TEXT).map(text);
+        (sums.policy, sums.key) = (texts.next().ok_or_else(damaged)??, texts.next().ok_or_else(damaged)??);
+        if self.latest_starts.get(&sums.policy).is_some_and(|start| last_us < *start) {
+            sums.miss_all();
+        }
+        sums.at = instant(Timestamp::from_microsecond(last_us).map_err(|_| damaged())?);
+        Ok(sums)
     }
 }
 
-/// The sums of one key's latest rows.
-#[derive(Debug, Serialize)]
-pub(super) struct Sums {
-    policy: String,
-    key: String,
-    units: i128,
-    spent: i128,
-    lost: i128,
-    left: i128,
-    used: i128,
-    from_credits: i128,
-    debt: i128,
-    /// `spent` + `debt` − `from_credits`.
-    difference: i128,
-    /// The part of `left` and `debt` whose rows the latest export lacks.
-    unseen: i128,
-    /// The instant of the last export that has the key.
-    pub(super) at: String,
+/// A decoded record. After the last one, its `name` is empty.
+#[derive(Default)]
+struct Row {
+    /// The bytes that name the thing.
+    name: Vec<u8>,
+    /// The number of those that name the policy and the key.
+    key_length: usize,
+    at_us: i64,
+    amounts: [u64; 7],
 }
 
-impl Sums {
-    pub(super) fn adds_up(&self) -> bool {
-        self.difference == 0 && self.unseen == 0
+impl Row {
+    fn key(&self) -> &[u8] {
+        &self.name[..self.key_length]
     }
 
-    fn amounts(&self) -> [i128; 9] {
-        [
-            self.units,
-            self.spent,
-            self.lost,
-            self.left,
-            self.used,
-            self.from_credits,
-            self.debt,
-            self.difference,
-            self.unseen,
-        ]
-    }
-}
-
-impl Row for Sums {
-    const NAME: &str = "keys";
-    const FIELDS: &[&str] = &[
-        "policy",
-        "key",
-        "units",
-        "spent",
-        "lost",
-        "left",
-        "used",
-        "from_credits",
-        "debt",
-        "difference",
-        "unseen",
-        "at",
-    ];
-    const COLUMNS: &[&str] = &[
-        "POLICY",
-        "KEY",
-        "UNITS",
-        "SPENT",
-        "LOST",
-        "LEFT",
-        "USED",
-        "FROM CREDITS",
-        "DEBT",
-        "DIFFERENCE",
-        "UNSEEN",
-        "AT",
-    ];
-    const NUMBERS: &[&str] =
-        &["UNITS", "SPENT", "LOST", "LEFT", "USED", "FROM CREDITS", "DEBT", "DIFFERENCE", "UNSEEN"];
-
-    fn fields(&self) -> Vec<String> {
-        let amounts = self.amounts().map(|number| number.to_string());
-        [guarded(&self.policy), guarded(&self.key)].into_iter().chain(amounts).chain([self.at.clone()]).collect()
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let amounts = self.amounts().map(|number| i64::try_from(number).map_or_else(|_| number.to_string(), signed));
-        [self.policy.clone(), self.key.clone()].into_iter().chain(amounts).chain([self.at.clone()]).collect()
-    }
-
-    /// Keeps the ledger's order.
-    fn order(&self, _: &Self) -> Ordering {
-        Ordering::Equal
+    fn read(&mut self, merge: &mut Merge<'_>) -> Result<(), SpoolError> {
+        self.name.clear();
+        self.key_length = 0;
+        let Some((_, bytes)) = merge.next_record()? else { return Ok(()) };
+        let mut ends = bytes.iter().enumerate().filter(|(_, byte)| **byte == END_OF_TEXT).map(|(at, _)| at + 1);
+        let (key_length, texts_length) = ends.nth(1).zip(ends.next()).ok_or_else(damaged)?;
+        let (name, rest) = bytes.split_at_checked(texts_length + 1 + TIME_BYTES).ok_or_else(damaged)?;
+        let (at, mut rest) = rest.split_first_chunk::<TIME_BYTES>().ok_or_else(damaged)?;
+        self.name.extend_from_slice(name);
+        (self.key_length, self.at_us) = (key_length, i64::from_be_bytes(*at) ^ i64::MIN);
+        self.amounts.iter_mut().try_for_each(|amount| take_varint(&mut rest).map(|read| *amount = read))
     }
 }

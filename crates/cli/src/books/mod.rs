@@ -1,14 +1,18 @@
-//! `quorate credits export` and `quorate credits reconcile`: a bookkeeper's files, and their arithmetic.
+//! `quorate credits import`, `export` and `reconcile`: a bookkeeper's files, and their arithmetic.
 //!
 //! ```text
-//! cluster ─► row ─► kept files ─► read ─► ledger: the latest row of each thing, and each key's sums
+//! lots ─► import ─► cluster ─► row ─► kept files ─► read ─► ledger: the latest row of each thing ─► each key's sums
 //! ```
 
+mod exports;
 #[cfg(feature = "internals")]
 pub(crate) mod fuzzing;
+pub(crate) mod import;
 mod ledger;
+mod lots;
 mod read;
 mod row;
+mod sums;
 #[cfg(test)]
 mod tests;
 
@@ -17,7 +21,8 @@ use std::path::PathBuf;
 use quorate_core::text::escape;
 use quorate_proto::v1;
 
-use self::ledger::{GAP_DAYS, Ledger};
+use self::exports::GAP_DAYS;
+use self::ledger::Ledger;
 use self::row::ExportRow;
 use crate::caps;
 use crate::connect;
@@ -65,7 +70,7 @@ pub(crate) async fn export(global: &Global, policy: &str) -> Outcome {
 
 /// Prints the sums of the keys that do not add up in `files`, or of `all`.
 pub(crate) fn reconcile(format: Format, files: &[PathBuf], all: bool) -> Outcome {
-    let mut ledger = Ledger::new(caps::LEDGER_BYTES);
+    let mut ledger = Ledger::new(caps::LEDGER_RUN_BYTES);
     for file in files {
         let name = file.display();
         let before = ledger.rows;
@@ -88,7 +93,9 @@ pub(crate) fn reconcile(format: Format, files: &[PathBuf], all: bool) -> Outcome
     let mut listing = Listing::new(format);
     let (mut keys, mut wrong) = (0, 0);
     let mut latest = String::new();
-    for sums in ledger.into_sums() {
+    let books = ledger.close().map_err(Failure::failed)?;
+    for sums in books.sums().map_err(Failure::failed)? {
+        let sums = sums.map_err(|error| listing.interrupted(Failure::failed(error)))?;
         keys += 1;
         wrong += u64::from(!sums.adds_up());
         latest = latest.max(sums.at.clone());

@@ -20,6 +20,8 @@ pub(super) enum ReadError {
     Io(#[from] io::Error),
     #[error("it is no output of `quorate credits export` as csv, json or jsonl")]
     Format,
+    #[error("it is no output of `quorate credits export`: {0}")]
+    Column(String),
     #[error("its export was interrupted; leave it out, and export again")]
     Unfinished,
     #[error("line {0} is no whole row of an export: {1}")]
@@ -41,7 +43,7 @@ pub(super) fn read(path: &Path, ledger: &mut Ledger) -> Result<(), ReadError> {
         let table = Table::detect(sample, ExportRow::FIELDS).ok_or(ReadError::Format)?;
         read_csv(&table, &mut lines, ledger)?;
     }
-    ledger.end_file();
+    ledger.end_export();
     Ok(())
 }
 
@@ -62,10 +64,10 @@ fn read_json(lines: &mut Lines, ledger: &mut Ledger) -> Result<(), ReadError> {
 }
 
 fn read_csv(table: &Table, lines: &mut Lines, ledger: &mut Ledger) -> Result<(), ReadError> {
-    let places = ExportRow::FIELDS.iter().map(|name| table.column(name).map_err(|_| ReadError::Format));
+    let places = ExportRow::SUMMED.iter().map(|name| table.column(name).map_err(ReadError::Column));
     let places: Vec<usize> = places.collect::<Result<_, _>>()?;
-    let header = StringRecord::from(ExportRow::FIELDS);
-    let mut skipped = None;
+    let header = StringRecord::from(ExportRow::SUMMED);
+    let (mut skipped, mut cells) = (None, StringRecord::new());
     let mut rows = table.rows(lines, |line| skipped = Some(line.number))?;
     if let Some(number) = skipped {
         return Err(ReadError::Row(number, "it comes before the header".into()));
@@ -76,16 +78,27 @@ fn read_csv(table: &Table, lines: &mut Lines, ledger: &mut Ledger) -> Result<(),
         }
         let number = rows.record().number;
         match kind {
-            RowKind::RepeatedHeader => continue,
+            RowKind::RepeatedHeader => {
+                ledger.end_export();
+                continue;
+            }
             RowKind::Cells if rows.exact_cell(0) == UNFINISHED => return Err(ReadError::Unfinished),
             RowKind::Cells if rows.width() == table.columns.len() => {}
             _ => return Err(ReadError::Row(number, "its cells do not match the header".into())),
         }
-        let cells: StringRecord = places.iter().map(|place| unguarded(rows.exact_cell(*place))).collect();
+        let (names, amounts) = places.split_at(ExportRow::FIRST_AMOUNT);
+        cells.clear();
+        cells.extend(names.iter().map(|place| unguarded(rows.exact_cell(*place))));
+        cells.extend(amounts.iter().map(|place| without_zero_fraction(rows.cell(*place))));
         let row = cells.deserialize(Some(&header)).map_err(|error| ReadError::Row(number, bad_cell(&error, &cells)))?;
         ledger.add(row).map_err(|error| ReadError::Ledger(number, error))?;
     }
     Ok(())
+}
+
+/// Turns the `100.0` of pandas into `100`.
+pub(super) fn without_zero_fraction(number: &str) -> &str {
+    number.strip_suffix(".0").unwrap_or(number)
 }
 
 fn bad_cell(error: &csv::Error, cells: &StringRecord) -> String {

@@ -9,10 +9,8 @@ use std::cmp::Ordering;
 use jiff::Timestamp;
 use quorate_client::admin::{CreditLot, KeyCredits};
 use quorate_core::Stamp;
-use quorate_core::text::word::parse_bool;
 use quorate_proto::v1;
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use crate::human::count;
 use crate::listing::{Row, guarded};
@@ -70,29 +68,24 @@ pub(super) struct ExportRow {
     pub(super) from_credits: u64,
     pub(super) debt: u64,
     /// A lot's expiry, or the end of a total's window.
+    #[serde(skip_deserializing)]
     end: Option<String>,
+    #[serde(skip_deserializing)]
     plan: Option<String>,
+    #[serde(skip_deserializing)]
     voided_at: Option<String>,
+    #[serde(skip_deserializing)]
     void_units: Option<u64>,
-    #[serde(deserialize_with = "any_boolean")]
+    #[serde(skip_deserializing)]
     incomplete: bool,
 }
 
-/// Also accepts the `TRUE` of a spreadsheet, and the `False` of pandas.
-fn any_boolean<'de, D: Deserializer<'de>>(cell: D) -> Result<bool, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(untagged, expecting = "true or false")]
-    enum Cell {
-        Boolean(bool),
-        Text(String),
-    }
-    match Cell::deserialize(cell)? {
-        Cell::Boolean(value) => Ok(value),
-        Cell::Text(text) => parse_bool(&text).ok_or_else(|| D::Error::custom("`incomplete` must be true or false")),
-    }
-}
-
 impl ExportRow {
+    /// The columns that a reconciliation reads. It ignores the others, however a program has rewritten them.
+    pub(super) const SUMMED: &[&str] = Self::FIELDS.split_at(Self::FIRST_AMOUNT + 7).0;
+    /// The index of the first column of the [amounts](Self::amounts).
+    pub(super) const FIRST_AMOUNT: usize = 6;
+
     /// Returns the rows of one key. The `open` one is last.
     pub(super) fn all(policy: &str, books: v1::KeyBooks) -> Vec<ExportRow> {
         let KeyCredits { key, lots, .. } = books.credits.unwrap_or_default().into();

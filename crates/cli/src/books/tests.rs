@@ -31,8 +31,9 @@ fn csv(rows: &[ExportRow]) -> String {
 }
 
 /// Returns each key's sums as CSV, or the error.
-fn reconcile(files: &[String], max_bytes: usize) -> String {
-    let mut ledger = Ledger::new(max_bytes);
+fn reconcile(files: &[String]) -> String {
+    // Every few rows are a run.
+    let mut ledger = Ledger::new(150);
     for text in files {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(text.as_bytes()).unwrap();
@@ -40,7 +41,7 @@ fn reconcile(files: &[String], max_bytes: usize) -> String {
             return error.to_string();
         }
     }
-    Vec::from_iter(ledger.into_sums().map(|sums| sums.fields().join(","))).join("\n")
+    Vec::from_iter(ledger.close().unwrap().sums().unwrap().map(|sums| sums.unwrap().fields().join(","))).join("\n")
 }
 
 #[test]
@@ -54,21 +55,21 @@ fn late_void_and_reused_id_keep_the_purchase_in_any_order_of_files() {
     ];
     for _ in 0..files.len() {
         files.rotate_left(1);
-        assert_eq!(reconcile(&files, usize::MAX), "p,a,1200,1050,0,150,1050,1050,0,0,0,1970-04-01T00:00:00.000000Z");
+        assert_eq!(reconcile(&files), "p,a,1200,1050,0,150,1050,1050,0,0,0,1970-04-01T00:00:00.000000Z");
     }
     files[1] = csv(&[]);
-    assert_eq!(reconcile(&files, usize::MAX), "p,a,1200,950,0,250,50,50,0,900,100,1970-04-01T00:00:00.000000Z");
+    assert_eq!(reconcile(&files), "p,a,1200,950,0,250,50,50,0,900,100,1970-04-01T00:00:00.000000Z");
 }
 
 #[test]
 fn every_format_names_the_same_things() {
-    for text in ["=1+1", "007", "a,\"b\"", " a ", "a\nb\\n", "'a", "é;\t", "true", "{", "key"] {
+    for text in ["=1+1", "007", "a,\"b\"", " a ", "a\nb\\n", "'a", "é;\t", "true", "{", "key", "a\0", "1.0"] {
         let rows = export(text, 1, vec![lot(text, 9, 4, 0)], vec![total(31, 5, false)], 0);
         let lines = Vec::from_iter(rows.iter().map(|row| serde_json::to_string(row).unwrap()));
         let json = format!("{{\"rows\":[{}]}}\n", lines.join(","));
         let files = [csv(&rows).repeat(2), lines.join("\n"), json, "{\"rows\":[]}\n".into(), String::new()];
         let expected = format!("p,{},9,5,0,4,5,5,0,0,0,1970-01-02T00:00:00.000000Z", crate::listing::guarded(text));
-        assert_eq!(reconcile(&files, usize::MAX), expected, "{text:?}");
+        assert_eq!(reconcile(&files), expected, "{text:?}");
     }
 }
 
@@ -87,16 +88,18 @@ fn damaged_file_is_refused_with_its_line() {
         ("key,id,added_at,units,spent,lost,left\na,b,,1,1,0,0\n".into(), "it is no output of"),
         ("{\"key\":\"a\"}".into(), "line 1 is no whole row"),
     ] {
-        let error = reconcile(&[text], usize::MAX);
+        let error = reconcile(&[text]);
         assert!(error.starts_with(expected), "{error}");
     }
-    assert!(reconcile(&[good], 500).contains("too many rows"));
+    let error = reconcile(&[good.replace("debt", "other")]);
+    assert!(error.contains("there is no column \"debt\""), "{error}");
+    assert!(reconcile(&[good.replace("pack", &"x".repeat(5_000))]).contains("longer than any"));
 }
 
 #[test]
 fn units_and_debts_that_the_latest_export_lacks_are_unseen() {
     let unseen = |files: &[String]| {
-        let sums = reconcile(files, usize::MAX);
+        let sums = reconcile(files);
         Vec::from_iter(sums.lines().map(|line| line.rsplit(',').nth(1).unwrap().to_owned()))
     };
     let pack = |key, day, added_on| csv(&export(key, day, vec![lot("pack", 9, 9, added_on)], Vec::new(), 0));
@@ -111,7 +114,8 @@ fn units_and_debts_that_the_latest_export_lacks_are_unseen() {
 fn file_that_another_program_has_saved_names_the_same_things() {
     let good = csv(&export("a", 1, vec![lot("pack", 9, 4, 0)], vec![total(31, 5, false)], 0));
     let saved = good.replace("false", "FALSE").replace("1970-01-01T00:00:00Z", "1970-01-01 01:00:00+01");
-    assert_eq!(reconcile(&[good.clone(), saved], usize::MAX), reconcile(&[good], usize::MAX));
+    let saved = saved.replace(",9,", ",9.0,").replace(",,FALSE", ",100.0,FALSE");
+    assert_eq!(reconcile(&[good.clone(), saved]), reconcile(&[good]));
 }
 
 #[test]
@@ -121,4 +125,20 @@ fn long_gap_between_exports_is_found() {
         ledger.add(export("a", day, Vec::new(), Vec::new(), 0).remove(0)).unwrap();
     }
     assert_eq!(Vec::from_iter(ledger.gaps()), [("p", jiff::civil::date(1970, 2, 10))]);
+}
+
+#[test]
+fn exports_that_were_joined_add_up_like_separate_files() {
+    let pack = |key, minute: i64| {
+        let credits = Some(v1::KeyCredits { key: String::from(key), balance: 0, lots: vec![lot("pack", 9, 9, 0)] });
+        ExportRow::all("p", v1::KeyBooks { credits, at_us: minute * 60_000_000, ..Default::default() })
+    };
+    let jsonl =
+        |rows: &[ExportRow]| String::from_iter(rows.iter().map(|row| serde_json::to_string(row).unwrap() + "\n"));
+    let whole = [pack("a", 1), pack("b", 2)].concat();
+    for files in [[csv(&whole), csv(&pack("a", 3))], [jsonl(&whole), jsonl(&pack("a", 60))]] {
+        let apart = reconcile(&files);
+        assert!(apart.lines().nth(1).unwrap().starts_with("p,b,9,0,0,9,0,0,0,0,9,"), "{apart}");
+        assert_eq!(reconcile(&[files.concat()]), apart);
+    }
 }

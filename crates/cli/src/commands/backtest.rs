@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 use encoding_rs::Encoding;
 use quorate_client::identity::ClientIp;
+use quorate_core::ShardVersion;
 use quorate_core::text::escape;
 use regex::Regex;
 
@@ -84,6 +85,9 @@ pub(crate) struct BacktestArgs {
     /// Trace file with one JSON event per line, or - for standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = LOG_FLAGS)]
     trace: Option<PathBuf>,
+    /// Decide the trace as a cluster does whose version has not been raised yet
+    #[arg(long, hide = true, requires = "trace")]
+    before_upgrade: bool,
     /// File that gives keys their plans and anchors, as for `plan import`
     #[arg(long, value_name = "FILE")]
     assignments: Option<PathBuf>,
@@ -163,6 +167,7 @@ pub(crate) fn run(global: &Global, args: BacktestArgs) -> Outcome {
         date_order,
         time_unit,
         layout,
+        before_upgrade,
         ..
     } = args;
     let assignments = assignments.map(|path| (path, layout.into_layout(row_conditions, date_order)));
@@ -182,10 +187,11 @@ pub(crate) fn run(global: &Global, args: BacktestArgs) -> Outcome {
     });
     let input =
         trace.map_or(Input::Logs { files: log, selection, policies: policy }, |file| Input::Trace { file, encoding });
+    let version = if before_upgrade { ShardVersion::SERVING } else { ShardVersion::NEWEST };
     // A bar would mix with the results that scroll by.
     let shows_progress = !(global.output == Format::Jsonl && io::stdout().is_terminal());
     let mut out = Stdout { lock: io::stdout().lock(), outlasts_reader: report.is_some() };
-    match (Job { policies, input, assignments, output: global.output, report, shows_progress }).run(&mut out) {
+    match (Job { policies, input, assignments, output: global.output, report, shows_progress, version }).run(&mut out) {
         Ok(messages) => {
             messages.notes.iter().for_each(|line| note(&format!("quorate: {line}")));
             messages.warnings.iter().for_each(|line| note(&format!("quorate: warning: {line}")));

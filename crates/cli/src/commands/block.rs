@@ -42,7 +42,7 @@ impl View for BlockView {
     fn table(&self) -> String {
         let (policy, key) = (escape::line(&self.policy), escape::line(&self.key));
         match self.blocked_for_us {
-            0 => format!("{policy} {key} was not blocked: the policy is not enforced, or the key is unlimited\n"),
+            0 => format!("{policy} {key} was not blocked: the policy is not enforced\n"),
             rest => format!("{policy} {key} is blocked for {}\n", human::duration(rest)),
         }
     }

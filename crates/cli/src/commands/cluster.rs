@@ -21,7 +21,7 @@ use crate::views::capacity::{CapacityView, HealthWithCapacity, kept_totals};
 use crate::views::cluster::{InitView, StatusView};
 use crate::views::health::HealthView;
 use crate::views::shard::{LeaderView, TimeAdvanceView};
-use crate::views::upgrade::{UpgradeView, VersionedStatusView};
+use crate::views::upgrade::{UpgradeView, VersionedStatusView, retention_text};
 use crate::{connect, human};
 
 /// The subcommands of `cluster`.
@@ -174,6 +174,7 @@ async fn health(global: &Global, args: HealthArgs) -> Outcome {
         }
     }
     let is_impaired = !view.healthy;
+    view.advice.extend(VersionedStatusView::new(&status, cluster.cluster_version).advice());
     if args.production {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         view = view.for_production(&cluster, &status, now.as_micros() as i64);
@@ -215,6 +216,9 @@ async fn upgrade(global: &Global, consent: Consent) -> Outcome {
     let (from, to) = (plan.previous_version, plan.version);
     if to > from {
         consent.ensure_possible()?;
+        if !plan.completed_policies.is_empty() {
+            note(&format!("quorate: these policies will get {}", retention_text(&plan.completed_policies)));
+        }
         let action = format!(
             "the cluster version will rise from {from} to {to}. This cannot be undone: no node can be rolled back to a \
              release that lacks version {to}, and such a release cannot restore later backups"

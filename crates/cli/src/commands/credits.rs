@@ -34,6 +34,8 @@ pub(crate) enum CreditsCommand {
         #[arg(long, value_name = "WHEN", value_parser = parse_expiry)]
         expires: Option<Expiry>,
     },
+    /// Add the lots in a file; nothing is changed unless all rows are valid
+    Import(books::import::ImportArgs),
     /// End a lot, and take away the units that it has left; or take back only some
     Void {
         /// Name of a policy with credits
@@ -99,6 +101,7 @@ pub(super) async fn run(global: &Global, command: CreditsCommand) -> Outcome {
             void.void_units = units;
             send(global, policy, void).await
         }
+        CreditsCommand::Import(args) => Box::pin(books::import::run(global, args)).await,
         CreditsCommand::Export { policy } => books::export(global, &policy).await,
         CreditsCommand::Reconcile { files, all } => books::reconcile(global.output, &files, all),
         CreditsCommand::Recover(args) => super::recover::run(global, args).await,

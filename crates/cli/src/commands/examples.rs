@@ -42,6 +42,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("usage get monthly acme", "Show one customer's periods"),
     ("credits add monthly acme 50000 --id payment-81", "Sell a pack; a repeat with this ID adds nothing"),
     ("credits add monthly acme 500 --id goodwill-7 --expires period-end", "Give units for this period only"),
+    ("credits import monthly lots.csv", "Add the lots of a file with the columns key, id and units"),
     ("credits void monthly acme --id payment-81 --units 20000", "Take back a part of a pack after a refund"),
     ("credits get monthly acme", "Show a balance and its lots"),
     ("credits export monthly -o csv > credits-2026-03.csv", "Keep the books of one month"),

@@ -12,7 +12,7 @@ use crate::assignments::times::parse_anchor;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::{Format, note, show};
-use crate::views::keys::{block_warning, caller_limit_warning, debt_warning, window_warning};
+use crate::views::keys::{block_warning, caller_limit_warning, debt_warning};
 use crate::views::overrides::{OverrideListView, OverrideRemovedView, OverrideSetView};
 use crate::{connect, duration};
 
@@ -173,16 +173,11 @@ pub(crate) async fn run(global: &Global, command: OverrideCommand) -> Outcome {
     Ok(Code::Ok)
 }
 
-/// Returns warnings if the override may not do what was meant: the key is still denied, or loses its usage or its
-/// callers' limit, or recovers too slowly for an escrow.
+/// Returns warnings if the override may not do what was meant: the key is still denied, or loses its callers' limit.
 async fn effect_warnings(global: &Global, change: &OverrideChange) -> Vec<String> {
     let (policy, key) = (&change.policy, &change.current.key);
     let Some(report) = connect::key_report(global, policy, key).await else { return Vec::new() };
-    let warnings = [caller_limit_warning, block_warning, debt_warning, window_warning];
-    let mut warnings: Vec<String> = warnings.iter().filter_map(|warning| warning(&report)).collect();
-    let slower = crate::policies::slower_key_warning(&report.def, "this key", &report.effective);
-    warnings.extend(slower.map(|warning| format!("quorate: warning: {warning}")));
-    warnings
+    [caller_limit_warning, block_warning, debt_warning].iter().filter_map(|warning| warning(&report)).collect()
 }
 
 /// Completes `new` with the parts that depend on its policy and on the cluster's time.
@@ -199,11 +194,15 @@ async fn resolve(global: &Global, relative: Relative, new: &mut NewOverride) -> 
         planned.algorithm = report.def.algorithm_for(assignment);
     }
     relative.multiply(&planned, &mut new.value)?;
-    if let Some(previous) = &report.key_override {
+    if let Some(previous) = &report.override_in_force {
         relative.refuse_cut(previous, &new.value)?;
     }
     if relative.until_reset {
-        new.value.until = Some(next_reset(&planned, &new.value, explanation.stamp, report.reset_after)?);
+        new.value.until =
+            Some(match report.period_end.filter(|_| new.value.window.is_none() && new.value.anchor.is_none()) {
+                Some(end) => end,
+                None => next_reset(&planned, &new.value, explanation.stamp, report.reset_after)?,
+            });
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use quorate_client::ResetOutcome;
+use quorate_core::reasons;
 use quorate_core::text::escape;
 use serde::Serialize;
 
@@ -20,6 +21,9 @@ pub(crate) struct ResetArgs {
     pub(crate) policy: String,
     /// Key whose usage to clear
     pub(crate) key: String,
+    /// Also clear recorded usage, which takes it off the invoice
+    #[arg(long)]
+    yes: bool,
 }
 
 #[derive(Serialize)]
@@ -66,9 +70,15 @@ impl View for ResetView {
 /// # Errors
 /// Fails if the key was not reset, or if the outcome is unknown.
 pub(crate) async fn run(global: &Global, args: ResetArgs) -> Outcome {
-    let ResetArgs { policy, key } = args;
+    let ResetArgs { policy, key, yes } = args;
     let key = Box::pin(connect::counted_key(global, Some(&policy), key)).await;
-    let ResetOutcome { had_state, cleared, .. } = connect::reset(global, &policy, &key).await?;
+    let outcome = connect::reset(global, &policy, &key, yes).await;
+    let ResetOutcome { had_state, cleared, .. } = outcome.map_err(|mut failure| {
+        if failure.message.contains(reasons::RESET_NEEDS_FORCE) {
+            failure.message += " with --yes";
+        }
+        failure
+    })?;
     let (similar_keys, report) = match had_state {
         Some(false) => {
             tokio::join!(connect::similar_keys(global, Some(&policy), &key), connect::key_report(global, &policy, &key))

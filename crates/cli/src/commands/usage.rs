@@ -59,12 +59,13 @@ fn parse_threshold(text: &str) -> Result<Portion, &'static str> {
 
 const CLOSING: &str = "their totals are final once the policy's final_after has passed";
 const INCOMPLETE: &str = "quorate: warning: the cluster was restored from a backup, so some totals may be incomplete \
-    (`?` in the table, `incomplete` in JSON) and keys may be missing; see `quorate audit --action cluster.restore`";
+    (`?` in the table, `incomplete` in CSV and JSON) and keys may be missing; see `quorate audit --action cluster.restore`";
 
-/// Returns how many of the columns `from_credits` and `owed` are left out, from the end.
-fn omitted_columns(windows: &[KeyUsage], shows_owed: bool) -> usize {
-    let has_credits = windows.iter().any(|window| window.from_credits.is_some());
-    if shows_owed { 0 } else { 1 + usize::from(!has_credits) }
+/// Returns the fields that a listing of `windows` leaves out.
+fn omitted_fields(windows: &[KeyUsage], shows_owed: bool, may_be_incomplete: bool) -> Vec<&'static str> {
+    let has_credits = shows_owed || windows.iter().any(|window| window.from_credits.is_some());
+    let fields = [("from_credits", has_credits), ("owed", shows_owed), ("incomplete", may_be_incomplete)];
+    fields.into_iter().filter(|(_, is_shown)| !is_shown).map(|(name, _)| name).collect()
 }
 
 pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
@@ -76,7 +77,7 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
             let windows = admin.usage_get(&policy, &key).await?;
             let is_incomplete = windows.iter().any(|window| window.incomplete);
             let closing = windows.iter().filter(|window| window.closing).count() as u64;
-            listing.omit_last_columns(omitted_columns(&windows, shows_owed));
+            listing.omit(omitted_fields(&windows, shows_owed, is_incomplete));
             listing.add(windows.into_iter().map(UsageView::from))?;
             listing.finish()?;
             if is_incomplete {
@@ -96,13 +97,14 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
             (query, None)
         }
     };
-    let mut is_incomplete = false;
+    let (mut is_incomplete, mut is_restored) = (false, false);
     let mut closing = 0;
     loop {
         let page = admin.usage_list(&query, next.as_deref()).await.map_err(|error| listing.interrupted(error))?;
         closing += page.closing;
         is_incomplete |= page.items.iter().any(|window| window.incomplete);
-        listing.omit_last_columns(omitted_columns(&page.items, shows_owed));
+        is_restored |= page.is_restored;
+        listing.omit(omitted_fields(&page.items, shows_owed, is_restored));
         listing.add(page.items.into_iter().map(UsageView::from))?;
         next = page.next;
         if next.is_none() {
@@ -112,7 +114,7 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
     if listing.is_empty() && global.output == Format::Csv {
         // The header must not depend on the rows. The billing role cannot read policies, but any key has a running window.
         let windows = admin.usage_get(&query.policy, "-").await.unwrap_or_default();
-        listing.omit_last_columns(omitted_columns(&windows, shows_owed));
+        listing.omit(omitted_fields(&windows, shows_owed, is_restored));
     }
     let is_empty = listing.finish_with(&[("closing", closing)])? == 0;
     if closing > 0 {

@@ -71,10 +71,10 @@ async fn detect_stale_policies<T>(global: &Global, result: Result<T, Error>) -> 
 }
 
 /// Clears the usage of `key` under `policy`.
-pub(crate) async fn reset(global: &Global, policy: &str, key: &str) -> Result<ResetOutcome, Failure> {
+pub(crate) async fn reset(global: &Global, policy: &str, key: &str, force: bool) -> Result<ResetOutcome, Failure> {
     validated(limit(policy, key).into())?;
     let client = client(global).await?;
-    let done = client.reset(policy, key).deadline(global.timeout).outcome().await;
+    let done = client.reset(policy, key).force(force).deadline(global.timeout).outcome().await;
     client.close().await;
     Ok(detect_stale_policies(global, done).await?)
 }

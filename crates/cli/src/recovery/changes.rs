@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use quorate_core::{CreditChange, Expiry};
 use regex::Regex;
 
-use super::line::{self, ClusterStamp, Entry, Parsed};
+use super::line::{self, ClusterStamp, Entry, Parsed, Unreadable};
 use super::report::{FileView, Place, Report};
 use super::verdict::{Change, Evidence, LOT_ID_TTL_US};
 use crate::exit::Failure;
@@ -98,7 +98,7 @@ impl Logs {
                 }
             }
             is_of_node = is_of_node || line.text.contains("quorate_node");
-            match line::parse(&line.text, prefix) {
+            match if line.too_long { Err(Unreadable::TooLong) } else { line::parse(&line.text, prefix) } {
                 Ok(Parsed::Change(entry)) => {
                     view.credit_lines += 1;
                     self.add(entry, line.number);
@@ -175,9 +175,10 @@ impl Logs {
     }
 }
 
-/// Opens a log without the wrappers of container runtimes, which may split a line.
+/// Opens a log without the wrappers of container runtimes, which may split a line. It may be an array of entries, as
+/// the exports of CloudWatch and Cloud Logging are.
 fn open(path: &Path) -> io::Result<Lines> {
-    let mut lines = Lines::new(Source::open(path)?, None)?;
+    let mut lines = Lines::of_listing(Source::open(path)?, None, "events", u64::MAX)?;
     let [docker, ..] = Wrapper::candidates(lines.sample()?);
     Ok(Wrapper::Cri.remove(docker.remove(lines)))
 }

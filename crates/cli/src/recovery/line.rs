@@ -61,14 +61,31 @@ pub(super) struct ClusterStamp {
 pub(super) enum Unreadable {
     #[error(
         "the line mentions credit_log, but does not start like a node's or a known collector's; if a node wrote it, \
-         describe the text before the node's own with --prefix"
+         describe the text before the node's own with --prefix, or take the line out of a collector's JSON, as with \
+         `jq -r .log`"
     )]
     Prefix,
     #[error("the line is cut off or damaged; find its change in your payments, and send it with `quorate credits`")]
     Damaged,
     #[error("the journal left out this long message; export it with `journalctl --all`")]
     Omitted,
+    #[error(
+        "the line is longer than 1 MiB, and was not read; if it holds a node's lines, put each on one, as with `jq -r '.[]'`"
+    )]
+    TooLong,
 }
+
+/// The members in which collectors store a line, each with another that tells the collector's JSON from a program's own.
+const COLLECTED: [(&str, &str); 8] = [
+    ("log", "source"),            // Fluent Bit and Fluentd, from Docker
+    ("log", "stream"),            // the same, from Kubernetes
+    ("log", "date"),              // Fluent Bit, from a file
+    ("message", "source_type"),   // Vector
+    ("line", "timestamp"),        // Loki
+    ("textPayload", "logName"),   // Cloud Logging
+    ("message", "ingestionTime"), // CloudWatch
+    ("@message", "@timestamp"),   // CloudWatch Insights
+];
 
 #[derive(Deserialize)]
 struct Body {
@@ -97,7 +114,29 @@ pub(super) fn parse(line: &str, prefix: Option<&Regex>) -> Result<Parsed, Unread
             _ => parse_unwrapped(line, prefix),
         };
     }
+    if line.trim_start().starts_with('{')
+        && line.contains("credit_log")
+        && let Some(inner) = serde_json::from_str(line).ok().and_then(collected)
+    {
+        return parse_unwrapped(&inner, prefix);
+    }
     parse_unwrapped(line, prefix)
+}
+
+/// Returns the line that a collector has stored in `entry`. A node's own JSON has a `target`.
+fn collected(mut entry: Value) -> Option<String> {
+    // Cloud Logging parses a line of JSON, and takes the time out of it.
+    if let (Some(Value::Object(mut line)), Some(_)) =
+        (entry.get_mut("jsonPayload").map(Value::take), entry.get("logName"))
+    {
+        line.entry("timestamp").or_insert_with(|| entry["timestamp"].clone());
+        return Some(Value::Object(line).to_string());
+    }
+    let stored = |(name, mark): &(&str, &str)| entry.get(mark).and(entry.get(name));
+    match COLLECTED.iter().find_map(stored).filter(|_| entry.get("target").is_none())? {
+        Value::String(line) => Some(line.clone()),
+        parsed => Some(parsed.to_string()),
+    }
 }
 
 fn parse_unwrapped(line: &str, prefix: Option<&Regex>) -> Result<Parsed, Unreadable> {

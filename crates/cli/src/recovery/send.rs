@@ -1,11 +1,12 @@
-//! Compares each wallet's changes with the cluster, and sends the missing ones.
+//! Compares the wallets' changes with the cluster, and sends the missing ones, for many wallets at once.
 
-use std::sync::Arc;
+use std::collections::VecDeque;
 
+use futures::{StreamExt as _, stream};
 use quorate_client::admin::Admin;
 use quorate_core::KeyCredits;
+use quorate_proto::convert::keys::KEYS_PER_CALL;
 use quorate_proto::v1::{self, RestoreGap};
-use tokio::task::JoinSet;
 
 use super::backup::Backup;
 use super::changes::{Logs, Wallet, WalletName};
@@ -26,13 +27,26 @@ pub(crate) struct Recovery {
     force: bool,
 }
 
-/// The outcomes of a wallet's changes, and the error that kept the others from having one.
-type WalletResult = (WalletName, Vec<(Change, Outcome)>, Result<(), Failure>);
+/// A key with its logged changes, and with its credits in the backup if that was given.
+struct Pending {
+    key: String,
+    wallet: Wallet,
+    saved: Option<KeyCredits>,
+}
+
+/// The changes of some wallets of one policy, by what becomes of them.
+#[derive(Default)]
+struct Judged {
+    outcomes: Vec<(Change, Outcome)>,
+    /// The voids that must arrive before any add. A lot pays a debt at once, even one that was charged back.
+    first: Vec<Change>,
+    missing: Vec<Change>,
+}
 
 impl Recovery {
     /// Asks the cluster for its restores. Fails if it has none.
     pub(crate) async fn begin(admin: Admin, dry_run: bool, force: bool) -> Result<Recovery, Failure> {
-        let v1::CreditsRecoveryResponse { gaps, now_us, policies, .. } = admin.credits_recovery(None).await?;
+        let v1::CreditsRecoveryResponse { gaps, now_us, policies, .. } = admin.credits_recovery("", Vec::new()).await?;
         if gaps.is_empty() {
             let message = "this cluster was not restored from a backup, so it lacks no credits; check --endpoints";
             return Err(Failure::new(Code::NotFound, message));
@@ -55,92 +69,103 @@ impl Recovery {
             }
         }
         let backup_file = backup.as_ref().map(|backup| backup.file.clone()).unwrap_or_default();
-        let (recovery, mut wallets) = (Arc::new(self), wallets.into_iter());
-        let (mut running, mut ended) = (JoinSet::new(), Ok(()));
-        loop {
-            while ended.is_ok()
-                && running.len() < caps::RECOVERY_CONCURRENCY
-                && let Some((name, mut wallet)) = wallets.next()
-            {
+        let mut wallets = wallets.into_iter().peekable();
+        let batches = std::iter::from_fn(|| {
+            let policy = wallets.peek()?.0.0.clone();
+            let of_policy = std::iter::from_fn(|| wallets.next_if(|((other, _), _)| *other == policy));
+            let batch = Vec::from_iter(of_policy.take(KEYS_PER_CALL).map(|(name, mut wallet): (WalletName, _)| {
                 let saved = backup.as_mut().map(|backup| backup.wallets.remove(&name).unwrap_or_default());
                 let debt = saved.as_ref().map_or(0, |saved| saved.balance.min(0).unsigned_abs());
-                recovery.timeline.forgive(&mut wallet.changes, &name.1, debt, &backup_file);
-                running.spawn(Arc::clone(&recovery).recover(name, wallet, saved));
-            }
-            let Some(joined) = running.join_next().await else { return ended };
-            let ((policy, _), outcomes, result) = joined.map_err(Failure::failed)?;
+                self.timeline.forgive(&mut wallet.changes, &name.1, debt, &backup_file);
+                Pending { key: name.1, wallet, saved }
+            }));
+            Some((policy, batch))
+        });
+        let recover = async |(policy, batch): (String, _)| {
+            let mut judged = Judged::default();
+            let result = Box::pin(self.recover(&policy, batch, &mut judged)).await;
+            (policy, judged.outcomes, result)
+        };
+        let mut results = stream::iter(batches).map(recover).buffer_unordered(caps::CREDIT_BATCHES);
+        while let Some((policy, outcomes, result)) = results.next().await {
             for (change, outcome) in outcomes {
                 report.add(&policy, change, outcome);
             }
-            ended = ended.and(result);
-        }
-    }
-
-    async fn recover(self: Arc<Self>, name: WalletName, wallet: Wallet, saved: Option<KeyCredits>) -> WalletResult {
-        let mut outcomes = Vec::new();
-        let result = Box::pin(self.recover_into(&name, wallet, saved.as_ref(), &mut outcomes)).await;
-        (name, outcomes, result)
-    }
-
-    async fn recover_into(
-        &self,
-        name: &WalletName,
-        mut wallet: Wallet,
-        backup: Option<&KeyCredits>,
-        outcomes: &mut Vec<(Change, Outcome)>,
-    ) -> Result<(), Failure> {
-        let (old, changes): (Vec<_>, Vec<_>) = wallet.changes.iter().partition(|change| self.timeline.is_old(change));
-        let has_policy = self.policies.contains(&name.0);
-        if changes.is_empty() || !has_policy {
-            let problem = "the policy does not exist, has no credits, or is outside the token's patterns; apply the \
-                           policy changes since the backup first";
-            outcomes.extend(old.into_iter().map(|it| (it.clone(), Outcome::Skipped(Skip::BeforeBackup))));
-            outcomes.extend(changes.into_iter().map(|it| (it.clone(), Outcome::Failed(problem.to_owned()))));
-            return Ok(());
-        }
-        let cluster = self.admin.credits_get(&name.0, &name.1).await?;
-        let judge = |wallet: &Wallet| {
-            self.timeline.judge(&wallet.changes, Known { cluster: &cluster, backup, erasures: &wallet.erasures })
-        };
-        let mut verdicts = judge(&wallet);
-        if verdicts.iter().any(|verdict| !matches!(verdict, Verdict::Skip(_))) {
-            let key = v1::NamedKey { policy: name.0.clone(), key: name.1.clone() };
-            wallet.erasures.extend(self.admin.credits_recovery(Some(key)).await?.erased_at_us);
-            verdicts = judge(&wallet);
-        }
-
-        let mut judged = Vec::from_iter(wallet.changes.into_iter().zip(verdicts));
-        // A lot pays a debt at once, so one that was charged back must be voided before it arrives.
-        let forgiven =
-            judged.first().filter(|(it, verdict)| it.evidence == Evidence::Debt && *verdict == Verdict::Missing);
-        let forgiven = forgiven.and_then(|(change, _)| change.credit.units).unwrap_or(0);
-        if cluster.balance.saturating_add_unsigned(forgiven) < 0 {
-            judged.sort_by_key(|(change, _)| change.credit.units.is_some());
-        }
-        for (change, verdict) in judged {
-            let outcome = match verdict {
-                Verdict::Skip(reason) => Outcome::Skipped(reason),
-                Verdict::Conflict(units) => Outcome::Failed(format!("the cluster has this ID with {units} units")),
-                Verdict::Doubtful(doubt) if !self.force => Outcome::Doubtful(doubt),
-                Verdict::Missing | Verdict::Doubtful(_) => self.send(&name.0, &change).await?,
-            };
-            outcomes.push((change, outcome));
+            result?;
         }
         Ok(())
     }
 
-    async fn send(&self, policy: &str, change: &Change) -> Result<Outcome, Failure> {
-        if self.dry_run {
-            return Ok(Outcome::Sent);
-        }
-        match self.admin.credits_change(policy, change.credit.clone()).await.map_err(Failure::from) {
-            Ok(credited) if credited.changed => Ok(Outcome::Sent),
-            Ok(_) => Ok(Outcome::Skipped(Skip::Present)),
-            Err(failure) if failure.may_be_done => Err(failure),
-            Err(failure) if matches!(failure.code, Code::Unreachable | Code::NoLeader | Code::NotPermitted) => {
-                Err(failure)
+    async fn recover(&self, policy: &str, batch: Vec<Pending>, judged: &mut Judged) -> Result<(), Failure> {
+        let (has_policy, mut unread) = (self.policies.iter().any(|name| name == policy), VecDeque::new());
+        for pending in batch {
+            if has_policy && !pending.wallet.changes.iter().all(|change| self.timeline.is_old(change)) {
+                unread.push_back(pending);
+                continue;
             }
-            Err(failure) => Ok(Outcome::Failed(failure.message)),
+            let problem = "the policy does not exist, has no credits, or is outside the token's patterns; apply the \
+                           policy changes since the backup first";
+            judged.outcomes.extend(pending.wallet.changes.into_iter().map(
+                |change| match self.timeline.is_old(&change) {
+                    true => (change, Outcome::Skipped(Skip::BeforeBackup)),
+                    false => (change, Outcome::Failed(problem.to_owned())),
+                },
+            ));
         }
+        while !unread.is_empty() {
+            let keys = unread.iter().map(|pending| pending.key.clone()).collect();
+            let wallets = self.admin.credits_recovery(policy, keys).await?.wallets;
+            if wallets.is_empty() || wallets.len() > unread.len() {
+                return Err(Failure::failed("the node has not sent the keys' credits; upgrade it"));
+            }
+            for (pending, known) in unread.drain(..wallets.len()).zip(wallets) {
+                self.judge(pending, known, judged);
+            }
+        }
+        for changes in [&mut judged.first, &mut judged.missing].map(std::mem::take) {
+            self.send(policy, changes, &mut judged.outcomes).await?;
+        }
+        Ok(())
+    }
+
+    fn judge(&self, Pending { mut wallet, saved, .. }: Pending, known: v1::RecoveredWallet, judged: &mut Judged) {
+        let cluster = KeyCredits::from(known.credits.unwrap_or_default());
+        wallet.erasures.extend(known.erased_at_us);
+        let known = Known { cluster: &cluster, backup: saved.as_ref(), erasures: &wallet.erasures };
+        let verdicts = self.timeline.judge(&wallet.changes, known);
+        let forgiven =
+            wallet.changes.first().filter(|it| it.evidence == Evidence::Debt && verdicts[0] == Verdict::Missing);
+        let has_debt =
+            cluster.balance.saturating_add_unsigned(forgiven.and_then(|it| it.credit.units).unwrap_or(0)) < 0;
+        for (change, verdict) in wallet.changes.into_iter().zip(verdicts) {
+            let outcome = match verdict {
+                Verdict::Skip(reason) => Outcome::Skipped(reason),
+                Verdict::Conflict(units) => Outcome::Failed(format!("the cluster has this ID with {units} units")),
+                Verdict::Doubtful(doubt) if !self.force => Outcome::Doubtful(doubt),
+                Verdict::Missing | Verdict::Doubtful(_) if self.dry_run => Outcome::Sent,
+                Verdict::Missing | Verdict::Doubtful(_) => {
+                    let is_first = has_debt && change.credit.units.is_none();
+                    if is_first { &mut judged.first } else { &mut judged.missing }.push(change);
+                    continue;
+                }
+            };
+            judged.outcomes.push((change, outcome));
+        }
+    }
+
+    async fn send(
+        &self,
+        policy: &str,
+        changes: Vec<Change>,
+        outcomes: &mut Vec<(Change, Outcome)>,
+    ) -> Result<(), Failure> {
+        let credits = changes.iter().map(|change| change.credit.clone());
+        let results = self.admin.credits_change_all(policy, credits).await?;
+        outcomes.extend(changes.into_iter().zip(results.into_iter().map(|result| match result {
+            Ok(credited) if credited.changed => Outcome::Sent,
+            Ok(_) => Outcome::Skipped(Skip::Present),
+            Err(refusal) => Outcome::Failed(refusal.to_string()),
+        })));
+        Ok(())
     }
 }

@@ -81,6 +81,30 @@ fn line_is_read_behind_every_collector() {
 }
 
 #[test]
+fn line_is_read_in_the_json_of_every_collector() {
+    let parsed: Value = serde_json::from_str(&as_json(TARGET, MESSAGE)).unwrap();
+    for line in [text(), as_json(TARGET, MESSAGE)] {
+        for entry in [
+            json!({ "container_id": "1f", "source": "stderr", "log": line }),
+            json!({ "date": 1.5, "log": line }),
+            json!({ "message": line, "source_type": "journald" }),
+            json!({ "labels": {}, "line": line, "timestamp": TIME }),
+            json!({ "logName": "stderr", "textPayload": line }),
+            json!({ "logName": "stderr", "jsonPayload": parsed }),
+            json!({ "ingestionTime": 5, "message": line }),
+        ] {
+            assert_has_the_purchase(format!("{entry}\n").as_bytes());
+        }
+    }
+}
+
+#[test]
+fn line_that_is_too_long_is_reported() {
+    let report = assert_has_the_purchase(format!("[{}{}]\n{}\n", " ".repeat(2 << 20), text(), text()).as_bytes());
+    assert!(report["unreadable"].to_string().contains("longer than 1 MiB"), "{report}");
+}
+
+#[test]
 fn log_is_read_in_any_encoding_and_a_cut_line_is_reported() {
     let log = format!("{0}\r\n{0}\r\n", text());
     assert_has_the_purchase(format!("\u{feff}{log}").as_bytes());

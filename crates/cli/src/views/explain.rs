@@ -41,6 +41,9 @@ struct ReportView {
     numbers: Vec<NumberView>,
     #[serde(rename = "override", skip_serializing_if = "Option::is_none")]
     key_override: Option<OverrideView>,
+    /// If that belongs to another plan, those of its numbers that still apply.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    override_in_force: Option<NumbersView>,
     has_state: bool,
     /// Whether the limit would allow a check of cost 1 that brings no limit of its own.
     allowed: bool,
@@ -102,7 +105,7 @@ fn numbers(report: &KeyReport) -> Vec<NumberView> {
     let sets =
         |numbers: Option<&Override>, name| numbers.is_some_and(|it| it.settings().iter().any(|(set, _)| *set == name));
     let origin = |name| match name {
-        _ if sets(report.key_override.as_ref(), name) => "override",
+        _ if sets(report.override_in_force.as_ref(), name) => "override",
         "anchor" if assignment.anchor.is_some() => "plan",
         _ if sets(report.def.plan(&assignment.plan), name) => "plan",
         _ => "policy",
@@ -202,7 +205,8 @@ impl From<&KeyReport> for ReportView {
         let (policy, is_limited) = (&report.def, !report.unlimited);
         let mut without_plans = policy.clone();
         without_plans.plans.clear();
-        let allowed = report.unlimited || report.remaining > 0;
+        let allowed = if report.unlimited { report.reason.is_none() } else { report.remaining > 0 };
+        let is_suspended = report.override_in_force != report.key_override;
         let remarks = [
             (policy.mode == Mode::Shadow, "the policy is in shadow mode, so it denies no request"),
             (policy.mode == Mode::Disabled, "the policy is disabled"),
@@ -215,6 +219,7 @@ impl From<&KeyReport> for ReportView {
             }),
             numbers: numbers(report),
             key_override: report.key_override.as_ref().map(|value| OverrideView::new(&policy.name, value)),
+            override_in_force: report.override_in_force.as_ref().filter(|_| is_suspended).map(Into::into),
             has_state: report.has_state,
             allowed,
             reason: (!allowed).then(|| report.reason.unwrap_or_else(|| inferred_reason(report)).name()),
@@ -298,6 +303,7 @@ impl ReportView {
         let plan = |plan: &KeyPlanView| format!("{}: {}", plan.assignment.summary(), plan.limits.summary());
         lines.extend(self.plan.as_ref().map(|it| ("plan", plan(it))));
         lines.extend(self.key_override.as_ref().map(|value| ("override", value.summary())));
+        lines.extend(self.override_in_force.as_ref().map(|part| ("", part.as_rest_of_override())));
         let numbers = Vec::from_iter(self.numbers.iter().map(|it| format!("{} {} ({})", it.name, it.value, it.from)));
         lines.extend((!numbers.is_empty()).then(|| ("applies", numbers.join(", "))));
         if let Some(until) = self.blocked_until_us.map(to_the_second) {

@@ -168,7 +168,7 @@ impl View for AdjustView {
 /// Returns whether a check of the key may bring its own limit. The report's figures then say little about a verdict.
 pub(crate) fn takes_caller_limit(report: &KeyReport) -> bool {
     let plan = report.assignment.as_ref().and_then(|assignment| report.def.plan(&assignment.plan));
-    let has_own_limit = report.key_override.iter().chain(plan).any(|numbers| numbers.limit.is_some());
+    let has_own_limit = report.override_in_force.iter().chain(plan).any(|numbers| numbers.limit.is_some());
     report.def.caller_limit && !report.unlimited && !has_own_limit
 }
 
@@ -202,7 +202,7 @@ pub(crate) fn spelling_hint(similar: &[String]) -> String {
 
 /// Returns the warning for a key that stays blocked after an operator has given it more.
 pub(crate) fn block_warning(report: &KeyReport) -> Option<String> {
-    let until = to_the_second(report.blocked_until.filter(|_| !report.unlimited)?.0);
+    let until = to_the_second(report.blocked_until.filter(|_| !report.unlimited || report.reason.is_some())?.0);
     Some(format!("quorate: warning: the key is still blocked until {until}; `quorate unblock` lifts the block"))
 }
 
@@ -215,21 +215,11 @@ pub(crate) fn debt_warning(report: &KeyReport) -> Option<String> {
 
 /// Returns the warning for an override whose limit takes the place of those that callers supply. A ban needs none.
 pub(crate) fn caller_limit_warning(report: &KeyReport) -> Option<String> {
-    let limit = report.key_override.as_ref()?.limit.filter(|limit| *limit > 0 && report.def.caller_limit)?;
+    let limit = report.override_in_force.as_ref()?.limit.filter(|limit| *limit > 0 && report.def.caller_limit)?;
     Some(format!(
         "quorate: warning: the override's limit of {} replaces the limit that callers supply for this key, even a \
          higher one; `quorate override rm` returns the key to its callers' limit",
         count(limit)
-    ))
-}
-
-/// Returns the warning for a key with usage whose override has a shorter window than its policy.
-pub(crate) fn window_warning(report: &KeyReport) -> Option<String> {
-    let usual = report.def.algorithm.window()?;
-    let window = report.key_override.as_ref()?.window.filter(|window| *window < usual && report.has_state)?;
-    Some(format!(
-        "quorate: warning: with a window of {window}, the key's usage so far is forgotten sooner than under the \
-         policy; to keep it, override only --limit"
     ))
 }
 

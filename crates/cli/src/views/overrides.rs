@@ -44,6 +44,9 @@ pub(crate) struct OverrideView {
     #[serde(skip_serializing_if = "Option::is_none")]
     until_us: Option<i64>,
     reason: String,
+    /// The plan that it belongs to, or empty for none. If absent, the key's present plan.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    plan: Option<String>,
 }
 
 impl From<&Override> for NumbersView {
@@ -77,12 +80,30 @@ impl NumbersView {
     pub(super) fn summary(&self) -> &str {
         if self.text.is_empty() { "the policy's numbers" } else { &self.text }
     }
+
+    /// Describes the numbers that are left of an override under another plan.
+    pub(super) fn as_rest_of_override(&self) -> String {
+        match &*self.text {
+            "" => "suspended, because the key's plan has changed".to_owned(),
+            text => format!("only this applies, because the key's plan has changed: {text}"),
+        }
+    }
 }
 
 impl OverrideView {
     pub(crate) fn new(policy: &str, value: &Override) -> OverrideView {
         let (until_us, reason) = (value.until.map(|until| until.0), value.reason.clone());
-        OverrideView { policy: policy.to_owned(), key: value.key.clone(), numbers: value.into(), until_us, reason }
+        let (key, plan) = (value.key.clone(), value.plan.clone());
+        OverrideView { policy: policy.to_owned(), key, numbers: value.into(), until_us, reason, plan }
+    }
+
+    /// Returns the numbers as text, with the plan that they belong to if that may not be the key's.
+    fn numbers_text(&self) -> String {
+        match self.plan.as_deref() {
+            None => self.numbers.text.clone(),
+            Some("") => format!("{}, set without a plan", self.numbers.text),
+            Some(plan) => format!("{}, for plan {}", self.numbers.text, escape::line(plan)),
+        }
     }
 
     /// Returns the time from `now_us` until the override ends, if it does.
@@ -94,7 +115,7 @@ impl OverrideView {
     pub(crate) fn summary(&self) -> String {
         let until = self.until_us.map_or("it is removed".to_owned(), to_the_second);
         let reason = if self.reason.is_empty() { String::new() } else { format!(" ({})", escape::line(&self.reason)) };
-        format!("{} until {until}{reason}", self.numbers.text)
+        format!("{} until {until}{reason}", self.numbers_text())
     }
 }
 
@@ -174,7 +195,7 @@ impl View for OverrideListView {
         }
         let row = |one: &OverrideView| {
             let until = or_dash(one.until_us.map(to_the_second));
-            [one.policy.clone(), one.key.clone(), one.numbers.text.clone(), until, one.reason.clone()]
+            [one.policy.clone(), one.key.clone(), one.numbers_text(), until, one.reason.clone()]
         };
         columns(["POLICY", "KEY", "NUMBERS", "UNTIL", "REASON"], &[], self.overrides.iter().map(row).collect())
     }

@@ -347,7 +347,7 @@ impl UsageView {
 
 impl Row for UsageView {
     const NAME: &str = "usage";
-    const FIELDS: &[&str] = &["key", "plan", "start", "end", "used", "limit", "from_credits", "owed"];
+    const FIELDS: &[&str] = &["key", "plan", "start", "end", "used", "limit", "from_credits", "owed", "incomplete"];
     const COLUMNS: &[&str] = &["KEY", "PLAN", "START", "END", "USED", "LIMIT", "SHARE", "FROM CREDITS", "OWED"];
     const NUMBERS: &[&str] = &["USED", "LIMIT", "SHARE", "FROM CREDITS", "OWED"];
 
@@ -364,6 +364,7 @@ impl Row for UsageView {
             limit.unwrap_or_default(),
             from_credits,
             self.owed.map(|units| units.to_string()).unwrap_or_default(),
+            self.incomplete.to_string(),
         ]
     }
 

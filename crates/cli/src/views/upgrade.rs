@@ -1,5 +1,6 @@
 //! The output of `quorate cluster upgrade`, and the part of `quorate cluster status` that is about versions.
 
+use super::health::Problem;
 use quorate_client::admin::ClusterUpgrade;
 use serde::Serialize;
 
@@ -13,21 +14,38 @@ pub(crate) struct UpgradeView {
     cluster_version: u32,
     /// False if the cluster was already at this version.
     raised: bool,
+    /// The policies that have got the default `final_after` or `keep_usage`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    completed_policies: Vec<String>,
+}
+
+/// Describes the defaults that the policies `names` get with a raise, and lists them.
+pub(crate) fn retention_text(names: &[String]) -> String {
+    format!("the default final_after of 1h and keep_usage of 40d, where they set none: {}", names.join(", "))
 }
 
 impl From<ClusterUpgrade> for UpgradeView {
     fn from(upgrade: ClusterUpgrade) -> Self {
-        let ClusterUpgrade { previous_version, version, .. } = upgrade;
-        UpgradeView { previous_version, cluster_version: version, raised: version > previous_version }
+        let ClusterUpgrade { previous_version, version, completed_policies, .. } = upgrade;
+        UpgradeView {
+            previous_version,
+            cluster_version: version,
+            raised: version > previous_version,
+            completed_policies,
+        }
     }
 }
 
 impl View for UpgradeView {
     fn table(&self) -> String {
-        let UpgradeView { previous_version, cluster_version, raised } = self;
-        match raised {
+        let UpgradeView { previous_version, cluster_version, raised, completed_policies } = self;
+        let version = match raised {
             true => format!("raised the cluster version from {previous_version} to {cluster_version}\n"),
             false => format!("nothing to change: the cluster is already at version {cluster_version}\n"),
+        };
+        match &completed_policies[..] {
+            [] => version,
+            names => format!("{version}these policies have got {}\n", retention_text(names)),
         }
     }
 }
@@ -52,6 +70,17 @@ impl<'a> VersionedStatusView<'a> {
         let is_pending = status.in_cluster && newest_version > cluster_version;
         let upgrade_possible = is_pending && nodes().all(|node| is_ready(node, newest_version));
         VersionedStatusView { status, cluster_version, newest_version, upgrade_possible }
+    }
+
+    /// Returns the advice to raise the version, if all nodes are ready for that.
+    pub(crate) fn advice(&self) -> Option<Problem> {
+        let (current, newest) = (self.cluster_version, self.newest_version);
+        let problem = format!(
+            "the cluster is at version {current}, so it decides billing periods, totals, overrides and blocks without \
+             the corrections of version {newest}"
+        );
+        let remedy = "once you no longer need to roll back, run `quorate cluster upgrade`";
+        self.upgrade_possible.then(|| Problem::new("version_not_raised", problem, remedy))
     }
 
     fn version_line(&self) -> String {
@@ -148,11 +177,13 @@ mod tests {
 
     #[test]
     fn upgrade_renders_as_text_and_json() {
-        let raised = UpgradeView { previous_version: 2, cluster_version: 3, raised: true };
+        let raised =
+            UpgradeView { previous_version: 2, cluster_version: 3, raised: true, completed_policies: Vec::new() };
         assert_eq!(raised.table(), "raised the cluster version from 2 to 3\n");
         let json = serde_json::to_string(&raised).unwrap();
         assert_eq!(json, r#"{"previous_version":2,"cluster_version":3,"raised":true}"#);
-        let repeated = UpgradeView { previous_version: 3, cluster_version: 3, raised: false };
+        let repeated =
+            UpgradeView { previous_version: 3, cluster_version: 3, raised: false, completed_policies: Vec::new() };
         assert_eq!(repeated.table(), "nothing to change: the cluster is already at version 3\n");
     }
 }

@@ -40,9 +40,13 @@ pub(crate) fn run_in(
     trace: &str,
     output: &str,
 ) -> (String, Result<Vec<String>, String>) {
+    run_with(folder, &["--policies", policies, "--trace", trace, "--output", output])
+}
+
+/// Like [`run_in`], with any arguments.
+pub(crate) fn run_with(folder: &Path, arguments: &[&str]) -> (String, Result<Vec<String>, String>) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    command.args(["backtest", "--policies", policies, "--trace", trace, "--output", output]);
-    let done = command.current_dir(folder).env_clear().output().unwrap();
+    let done = command.arg("backtest").args(arguments).current_dir(folder).env_clear().output().unwrap();
     let [out, err] = [done.stdout, done.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
     let lines = |prefix| Vec::from_iter(err.lines().map(|line| line.strip_prefix(prefix).expect(&err).to_owned()));
     (out, if done.status.success() { Ok(lines("quorate: warning: ")) } else { Err(lines("quorate: ").join("\n")) })

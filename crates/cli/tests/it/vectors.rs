@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::backtest::run_in;
+use crate::backtest::run_with;
 
 /// Unpacks the vectors into `root`, and returns their folders.
 fn unpack(root: &Path) -> Vec<PathBuf> {
@@ -49,7 +49,9 @@ fn every_trace_produces_the_expected_results() {
     let (root, mut lines) = (tempfile::tempdir().unwrap(), 0);
     for folder in unpack(root.path()) {
         let name = folder.file_name().unwrap().to_str().unwrap();
-        let (out, done) = run_in(&folder, "policies.toml", "trace.jsonl", "jsonl");
+        let mut arguments = vec!["--policies", "policies.toml", "--trace", "trace.jsonl", "--output", "jsonl"];
+        arguments.extend(name.starts_with("version-8-").then_some("--before-upgrade"));
+        let (out, done) = run_with(&folder, &arguments);
         let got: Vec<Value> = out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let events = fs::read_to_string(folder.join("trace.jsonl")).unwrap();
         let expect = fs::read_to_string(folder.join("expect.jsonl")).unwrap();

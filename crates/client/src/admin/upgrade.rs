@@ -9,13 +9,15 @@ use crate::error::Error;
 use crate::error::ErrorKind;
 
 /// The result of [`Admin::cluster_upgrade`], or the plan from [`Admin::cluster_upgrade_plan`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterUpgrade {
     /// The cluster version before the upgrade.
     pub previous_version: u32,
     /// The cluster version after the upgrade. Equals `previous_version` if there is nothing to do.
     pub version: u32,
+    /// The names of the policies that record usage, and get the default `final_after` or `keep_usage`.
+    pub completed_policies: Vec<String>,
 }
 
 impl Admin {
@@ -52,8 +54,8 @@ impl Admin {
         idempotency: Idempotency,
         request: v1::ClusterUpgradeRequest,
     ) -> Result<ClusterUpgrade, Error> {
-        let v1::ClusterUpgradeResponse { previous_version, version } =
+        let v1::ClusterUpgradeResponse { previous_version, version, completed_policies } =
             self.call(idempotency, request, rpc::versions::CLUSTER_UPGRADE).await?;
-        Ok(ClusterUpgrade { previous_version, version })
+        Ok(ClusterUpgrade { previous_version, version, completed_policies })
     }
 }

@@ -15,8 +15,8 @@ use crate::telemetry::observe;
 use crate::time::{to_duration, to_micros};
 use crate::types::check_spec::{CheckSpec, Limit};
 
-/// A call that blocks a key, and resolves to the time until its block ends. That is zero if the policy is not enforced
-/// or the key is unlimited. Created by [`Client::block`](crate::Client::block); nothing is sent until it is awaited.
+/// A call that blocks a key, and resolves to the time until its block ends. That is zero if the policy is not enforced.
+/// Created by [`Client::block`](crate::Client::block); nothing is sent until it is awaited.
 #[derive(Debug)]
 #[must_use = "a block does nothing until it is awaited"]
 pub struct Block<'a> {

@@ -31,12 +31,20 @@ use crate::types::check_spec::{CheckSpec, Limit};
 pub struct Reset<'a> {
     dispatcher: &'a Arc<Dispatcher>,
     limit: Limit<'a>,
+    force: bool,
     deadline: Option<Duration>,
 }
 
 impl<'a> Reset<'a> {
     pub(crate) fn new(dispatcher: &'a Arc<Dispatcher>, limit: Limit<'a>) -> Self {
-        Reset { dispatcher, limit, deadline: None }
+        Reset { dispatcher, limit, force: false, deadline: None }
+    }
+
+    /// Sets whether recorded usage is cleared too, which takes it off the invoice. By default, the reset of a key that has
+    /// any fails with [`NeedsForce`](crate::ErrorKind::NeedsForce).
+    pub fn force(mut self, force: bool) -> Self {
+        self.force = force;
+        self
     }
 
     /// Sets how long to wait for the reset, counted from when it is awaited. The default is three seconds, or the
@@ -82,7 +90,8 @@ impl<'a> Reset<'a> {
         let deadline = self.dispatcher.operation_deadline(self.deadline);
         let mut spec = CheckSpec::from(self.limit);
         spec.validate()?;
-        let answer = self.dispatcher.change_key(&mut spec, KeyChange::Reset, deadline).await?.answer;
+        let answer =
+            self.dispatcher.change_key(&mut spec, KeyChange::Reset { force: self.force }, deadline).await?.answer;
         let had_state = match answer {
             Answer::Decision(_) => Some(true),
             Answer::Undone(changed) => Some(changed > 0),

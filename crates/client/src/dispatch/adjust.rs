@@ -22,7 +22,7 @@ use crate::types::check_spec::{CheckSpec, Limit};
 /// A change of one key that no receipt names.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyChange {
-    Reset,
+    Reset { force: bool },
     Adjust(i64),
     Block(Micros),
 }
@@ -41,7 +41,7 @@ impl Dispatcher {
         let result = retry_until_final(RetryState::for_operation(self, deadline), || {
             self.with_queue(spec, |spec, version, queue| {
                 let operation = match change {
-                    KeyChange::Reset => KeyCommand::Reset(spec),
+                    KeyChange::Reset { force } => KeyCommand::Reset { spec, force },
                     KeyChange::Adjust(units) => KeyCommand::Adjust { spec, units },
                     KeyChange::Block(duration) => KeyCommand::Block { spec, duration },
                 };
@@ -53,7 +53,7 @@ impl Dispatcher {
         .await;
         // A lease may have been taken while the command was in flight.
         self.end_leases(spec);
-        if change == KeyChange::Reset && result.is_ok() {
+        if matches!(change, KeyChange::Reset { .. }) && result.is_ok() {
             self.fallbacks.lockouts().remove(spec.limits.iter().map(Limit::name));
         }
         result

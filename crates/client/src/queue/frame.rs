@@ -28,7 +28,7 @@ pub(crate) enum KeyCommand<'a, 'q> {
     Rollback(&'a ShardCharge),
     Settle { part: &'a ShardCharge, ttl: Micros, actual: &'a [Cost] },
     Reserve { spec: &'a CheckSpec<'q>, ttl: Micros },
-    Reset(&'a CheckSpec<'q>),
+    Reset { spec: &'a CheckSpec<'q>, force: bool },
     Adjust { spec: &'a CheckSpec<'q>, units: i64 },
     Block { spec: &'a CheckSpec<'q>, duration: Micros },
     Renew(&'a ShardCharge),
@@ -43,7 +43,7 @@ impl KeyCommand<'_, '_> {
             | KeyCommand::Renew(part)
             | KeyCommand::Settle { part, .. } => part.bytes(),
             KeyCommand::Reserve { spec, .. }
-            | KeyCommand::Reset(spec)
+            | KeyCommand::Reset { spec, .. }
             | KeyCommand::Adjust { spec, .. }
             | KeyCommand::Block { spec, .. } => spec.bytes(),
         }
@@ -145,9 +145,9 @@ impl FrameBuilder {
                     self.packer.block(position, limit.policy_id(), limit.key.as_bytes(), *duration);
                 }
             }
-            KeyCommand::Reset(spec) => {
+            KeyCommand::Reset { spec, force } => {
                 for limit in &spec.limits {
-                    self.packer.reset(position, limit.policy_id(), limit.key.as_bytes());
+                    self.packer.reset(position, limit.policy_id(), limit.key.as_bytes(), *force);
                 }
             }
         }

@@ -44,7 +44,7 @@ impl Order {
             | KeyCommand::Renew(part)
             | KeyCommand::Settle { part, .. } => Order::new(Lane::Durable, part.items.iter().map(|item| item.policy)),
             KeyCommand::Reserve { spec, .. }
-            | KeyCommand::Reset(spec)
+            | KeyCommand::Reset { spec, .. }
             | KeyCommand::Adjust { spec, .. }
             | KeyCommand::Block { spec, .. } => Order::new(Lane::Durable, spec.limits.iter().map(Limit::policy_id)),
         }

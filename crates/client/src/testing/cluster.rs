@@ -94,7 +94,7 @@ impl FakeClusterBuilder {
         if !(1..=caps::SHARDS as u32).contains(&self.shards) {
             return Err(Error::invalid(format!("cannot create {} shards; use 1 to {}", self.shards, caps::SHARDS)));
         }
-        validate(&policies)?;
+        let policies = validated(policies)?;
         let setup = Setup { shards: self.shards, follows_tokio: self.follows_tokio, audited: false };
         let cluster = FakeCluster { nodes: Nodes::new(setup), discards_credits: false };
         cluster.nodes.apply_defs(policies);
@@ -113,21 +113,24 @@ fn parse(text: &str) -> Result<policy_file::PolicyFile, String> {
     }
 }
 
-/// Validates all policies of a cluster.
-fn validate(policies: &[PolicyDef]) -> Result<(), Error> {
+/// Validates all policies of a cluster, and fills in their defaults.
+fn validated(mut policies: Vec<PolicyDef>) -> Result<Vec<PolicyDef>, Error> {
     let plan_limits = policies.iter().map(|policy| policy.plans.len()).sum();
     for (count, max, noun) in [(policies.len(), POLICIES, "policies"), (plan_limits, PLAN_LIMITS, "limits of plans")] {
         if count > max {
             return Err(Error::invalid(format!("there would be {count} {noun}, but a cluster has at most {max}")));
         }
     }
+    for policy in &mut policies {
+        let completed = policy.validate().and_then(|()| policy.clone().with_retention());
+        *policy = completed.map_err(|problem| Error::invalid(format!("policy {:?}: {problem}", policy.name)))?;
+    }
     for (at, policy) in policies.iter().enumerate() {
-        policy.validate().map_err(|problem| Error::invalid(format!("policy {:?}: {problem}", policy.name)))?;
         if policies.iter().take(at).any(|other| other.name == policy.name) {
             return Err(Error::invalid(format!("two policies are named {:?}; names must be unique", policy.name)));
         }
     }
-    Ok(())
+    Ok(policies)
 }
 
 impl FakeCluster {
@@ -227,7 +230,7 @@ impl FakeCluster {
         let mut all = self.nodes.policy_defs().as_slice().to_vec();
         all.retain(|old| new.iter().all(|new| new.name != old.name));
         all.extend(new);
-        validate(&all)?;
+        let all = validated(all)?;
         self.ensure_nothing_is_lost(&all)?;
         self.nodes.apply_defs(all);
         Ok(())

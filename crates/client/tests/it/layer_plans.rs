@@ -172,7 +172,7 @@ async fn refusal_is_a_server_error_even_if_the_layer_fails_open() {
 async fn denial_that_only_credits_lift_promises_no_time() {
     let wallet = |name: &str, limit: u64| {
         format!("[[policy]]\nname = '{name}'\nalgorithm = 'fixed_window'\nlimit = {limit}\nwindow = '1h'\n")
-            + "record_usage = true\ncredits = true\n"
+            + "record_usage = true\ncredits = true\nkeep_usage = '9d'\n"
     };
     let cluster = FakeCluster::from_toml(&(wallet("prepaid", 0) + &wallet("topped-up", 1))).unwrap();
     let client = cluster.connect().await.unwrap();

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 const POLICIES: &str = r#"
 policy = [
-    { name = "final", algorithm = "fixed_window", limit = 100, calendar = "day", record_usage = true },
+    { name = "final", algorithm = "fixed_window", limit = 100, calendar = "day", record_usage = true, final_after = "0s" },
     { name = "closing", algorithm = "fixed_window", limit = 100, calendar = "day", record_usage = true, final_after = "1d" },
 ]
 plan = [{ name = "pro", limits = { final = { limit = 1000 }, closing = {} } }]
@@ -35,7 +35,8 @@ async fn cancellation_keeps_the_last_total_and_a_reset_reports_what_it_clears() 
     cluster.advance(Duration::from_secs(24 * 3600));
     let client = cluster.connect().await.unwrap();
     assert!(client.check("final", "acme").cost(7).await.unwrap().allowed);
-    assert_eq!(client.reset("final", "acme").outcome().await.unwrap().cleared, Some(7));
+    assert_eq!(client.reset("final", "acme").await.unwrap_err().kind(), quorate_client::ErrorKind::NeedsForce);
+    assert_eq!(client.reset("final", "acme").force(true).outcome().await.unwrap().cleared, Some(7));
     assert_eq!(totals(&cluster, "final").await, [(600, Some(1000)), (0, Some(100))]);
 }
 

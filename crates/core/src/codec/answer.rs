@@ -373,7 +373,7 @@ pub(crate) mod invalid {
     pub(crate) const POLICIES: &str = "a policy set must list valid policies in ascending order of ID";
     const OTHER: &str = "the command is not valid";
 
-    const ALL: [&str; 40] = [
+    const ALL: [&str; 41] = [
         OTHER,
         NO_LIMITS,
         TOO_MANY_LIMITS,
@@ -414,6 +414,7 @@ pub(crate) mod invalid {
         reasons::SUPERSEDED,
         reasons::TOO_MANY_LOTS,
         reasons::VOID_UNITS,
+        reasons::RESET_NEEDS_FORCE,
     ];
 
     pub(super) fn number(why: &str) -> u64 {

@@ -59,6 +59,7 @@ const REVISION: u64 = 17;
 const ERASE: u64 = 18;
 const ROLLBACK: u64 = 19;
 const PARTIAL_VOID: u64 = 20;
+const FORCED_CLEAR: u64 = 21;
 
 /// The flags of a record's options.
 const TRANSIENT: u8 = 1;
@@ -123,6 +124,7 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
             ShardCommand::Rollback(_) => ROLLBACK,
             ShardCommand::Named(_) => NAMED,
             ShardCommand::Resize(_) => RESIZE,
+            ShardCommand::Clear { force: true, .. } => FORCED_CLEAR,
             ShardCommand::Clear { .. } => CLEAR,
             ShardCommand::Block { .. } => BLOCK,
             ShardCommand::Unblock { .. } => UNBLOCK,
@@ -158,7 +160,7 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
             put_credit_change(out, &credit.change);
             credit.change.void_units.iter().for_each(|units| put_uint(out, *units));
         }
-        ShardCommand::Clear { policy, key }
+        ShardCommand::Clear { policy, key, .. }
         | ShardCommand::Unblock { policy, key }
         | ShardCommand::ResetAndCount { policy, key }
         | ShardCommand::RemoveOverride { policy, key } => put_target(out, *policy, *key),
@@ -204,7 +206,11 @@ fn get_one(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError
             top_up: body.flags(1, "an override's flags")? == 1,
         },
         REMOVE_OVERRIDE => ShardCommand::RemoveOverride { policy: get_policy_id(body)?, key: get_fingerprint(body)? },
-        CLEAR => ShardCommand::clear(get_policy_id(body)?, get_fingerprint(body)?),
+        CLEAR | FORCED_CLEAR => ShardCommand::Clear {
+            policy: get_policy_id(body)?,
+            key: get_fingerprint(body)?,
+            force: kind == FORCED_CLEAR,
+        },
         BLOCK => ShardCommand::block(get_policy_id(body)?, get_fingerprint(body)?, Micros(body.int()?)),
         UNBLOCK => ShardCommand::unblock(get_policy_id(body)?, get_fingerprint(body)?),
         CREDIT => ShardCommand::credit(get_policy_id(body)?, get_fingerprint(body)?, get_credit_change(body)?),

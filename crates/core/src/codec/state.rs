@@ -8,6 +8,9 @@
 //! ordered   = credited, with a wallet of version 7                                                  version 7
 //! charges   = first:position  last:position
 //! forfeited = fraction  state                                  one of the five kinds above           version 5
+//! planned   = period?  usage?  override?  cover?  state        one of the six kinds above            version 9
+//! period    = start:int  since:int  end:int  until:int  expires:int  anchor?  is key's anchor:byte
+//! cover     = plan?  limit:uint
 //! fraction  = ppm:uint  until:int
 //! void      = position  stamp:int  keep until:int
 //! ```
@@ -16,14 +19,17 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::credits::{get_wallet, put_wallet};
-use super::fields::{get_key, get_name, get_position, get_time, put_key, put_name, put_position};
+use super::fields::{
+    get_anchor, get_key, get_name, get_position, get_time, put_anchor, put_key, put_name, put_position,
+};
 use super::overrides::{get_override, put_override};
 use super::usage::{get_usage, put_usage};
 use super::{DecodeError, Reader, put_optional, put_text};
 use crate::caps;
 use crate::limit::billing::lots::Format;
-use crate::limit::{Charges, Running};
+use crate::limit::{Charges, Cover, Running};
 use crate::limit::{EndedWindow, ForfeitedFraction, HashedOverride, State, StateWithMetadata, UsageRecord, VoidBefore};
+use crate::policy::OwnPeriod;
 use crate::table::{Entry, Key};
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
@@ -35,6 +41,7 @@ const FORFEITED: u8 = 11;
 const TOTALED: u8 = 12;
 const CREDITED: u8 = 14;
 const ORDERED: u8 = 15;
+const PLANNED: u8 = 17;
 
 pub(crate) fn put_entry(out: &mut Vec<u8>, key: Key, entry: &Entry<'_>) {
     put_key(out, key);
@@ -50,6 +57,10 @@ pub(crate) fn get_entry(from: &mut Reader<'_>) -> Result<(Key, Entry<'static>), 
 
 pub(crate) fn put_state(out: &mut Vec<u8>, state: &State) {
     let State::WithMetadata(annotated) = state else { return put_usage(out, state) };
+    if state.needs_version_9() {
+        out.push(PLANNED);
+        put_planned(out, annotated);
+    }
     if annotated.fraction.ppm > 0 {
         out.push(FORFEITED);
         put_fraction(out, annotated.fraction);
@@ -69,6 +80,10 @@ pub(crate) fn put_state(out: &mut Vec<u8>, state: &State) {
 }
 
 pub(crate) fn get_state(from: &mut Reader<'_>) -> Result<State, DecodeError> {
+    if from.peek() == Some(&[PLANNED]) {
+        from.byte()?;
+        return get_planned(from);
+    }
     if !matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | CREDITED | ORDERED | FORFEITED])) {
         return get_usage(from);
     }
@@ -106,12 +121,12 @@ fn get_annotated(from: &mut Reader<'_>) -> Result<StateWithMetadata, DecodeError
         return Err(DecodeError::OutOfBounds("the nesting of a key's state"));
     }
     let (usage, value) = (get_usage(from)?, from.optional(get_override)?);
-    if value.as_ref().is_some_and(|value| !value.is_within_bounds()) {
+    if value.as_ref().is_some_and(|value| !value.is_within_bounds() || value.plan.is_some()) {
         return Err(DecodeError::OutOfBounds("an override"));
     }
     Ok(StateWithMetadata {
         usage,
-        overridden: value.map(|value| HashedOverride::new(Arc::new(value))),
+        overridden: value.map(|value| HashedOverride::new(Arc::new(value), None)),
         void: from.optional(|from| {
             Ok(VoidBefore { position: get_position(from)?, stamp: get_time(from)?, keep_until: get_time(from)? })
         })?,
@@ -120,6 +135,8 @@ fn get_annotated(from: &mut Reader<'_>) -> Result<StateWithMetadata, DecodeError
         due: Stamp(from.int()?),
         record: None,
         fraction: ForfeitedFraction::NONE,
+        period: None,
+        aside: None,
     })
 }
 
@@ -168,6 +185,7 @@ fn get_running(from: &mut Reader<'_>, kind: u8) -> Result<Running, DecodeError> 
         not_before: get_time(from)?,
         aside: from.optional(get_usage)?,
         wallet: if kind >= CREDITED { from.optional(|from| get_wallet(from, format))?.map(Box::new) } else { None },
+        cover: None,
     };
     if running.aside.as_ref().is_some_and(State::is_boxed) {
         return Err(DecodeError::OutOfBounds("a total that is set aside"));
@@ -212,4 +230,55 @@ fn get_forfeited(from: &mut Reader<'_>) -> Result<State, DecodeError> {
     let mut state = get_state(from)?;
     state.annotate().fraction = fraction;
     Ok(state)
+}
+
+/// Appends the parts of a state that need version 9.
+fn put_planned(out: &mut Vec<u8>, annotated: &StateWithMetadata) {
+    put_optional(out, annotated.period.as_deref(), |out, period| {
+        let OwnPeriod { start, since, end, until, expires, anchor, is_keys_anchor } = *period;
+        [start, since, end, until, expires].into_iter().for_each(|time| put_int(out, time.0));
+        put_optional(out, anchor, put_anchor);
+        out.push(is_keys_anchor.into());
+    });
+    put_optional(out, annotated.aside.as_deref(), put_usage);
+    put_optional(out, annotated.overridden.as_ref().and_then(|it| it.planned.as_deref()), put_override);
+    put_optional(out, annotated.record.as_ref().and_then(UsageRecord::cover), |out, cover| {
+        put_optional(out, cover.plan.as_deref(), put_text);
+        put_uint(out, cover.limit);
+    });
+}
+
+fn get_period(from: &mut Reader<'_>) -> Result<OwnPeriod, DecodeError> {
+    Ok(OwnPeriod {
+        start: get_time(from)?,
+        since: get_time(from)?,
+        end: get_time(from)?,
+        until: get_time(from)?,
+        expires: get_time(from)?,
+        anchor: from.optional(get_anchor)?,
+        is_keys_anchor: from.flags(1, "a period's flags")? == 1,
+    })
+}
+
+fn get_planned(from: &mut Reader<'_>) -> Result<State, DecodeError> {
+    const INVALID: DecodeError = DecodeError::OutOfBounds("a key's period, plan or count");
+    let (period, aside, whole) = (from.optional(get_period)?, from.optional(get_usage)?, from.optional(get_override)?);
+    let cover = from.optional(|from| {
+        Ok(Cover { plan: from.optional(|from| from.text("a plan").map(Arc::from))?, limit: from.uint()? })
+    })?;
+    if !matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | CREDITED | ORDERED | FORFEITED])) {
+        return Err(INVALID);
+    }
+    let mut state = get_state(from)?;
+    let annotated = state.annotate();
+    annotated.period = period.map(Arc::new);
+    annotated.aside = aside.map(Box::new);
+    if let Some(whole) = whole {
+        let in_force = annotated.overridden.take().filter(|_| whole.is_within_bounds() && whole.plan.is_some());
+        annotated.overridden = Some(HashedOverride::new(in_force.ok_or(INVALID)?.value, Some(Arc::new(whole))));
+    }
+    if let Some(cover) = cover {
+        annotated.record.as_mut().and_then(|it| it.running.as_mut()).ok_or(INVALID)?.cover = Some(Box::new(cover));
+    }
+    if state.needs_version_9() { Ok(state) } else { Err(INVALID) }
 }

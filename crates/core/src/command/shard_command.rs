@@ -52,7 +52,7 @@ pub enum ShardCommand {
         /// The actual cost of each charge, in the same order.
         actual: SmallVec<[Cost; 1]>,
     },
-    /// Discards a key's state, restoring its full allowance.
+    /// Discards a key's state, restoring its full allowance. From version 9 on, it is refused if the key has a running total.
     Reset {
         /// The policy whose state is discarded.
         policy: PolicyId,
@@ -145,6 +145,8 @@ pub enum ShardCommand {
         policy: PolicyId,
         /// The key to reset.
         key: Fingerprint,
+        /// Whether a running total may be cleared.
+        force: bool,
     },
     /// Blocks a key under an enforced policy, unless it is blocked for longer already. Answers like
     /// [`Adjust`](Self::Adjust), with the rest of the key's block, if any, as the limit's `retry_after`.
@@ -186,9 +188,14 @@ impl ShardCommand {
         Self::Unblock { policy, key }
     }
 
-    /// Returns a [`Clear`](Self::Clear).
+    /// Returns a [`Clear`](Self::Clear) without `force`.
     pub fn clear(policy: PolicyId, key: Fingerprint) -> ShardCommand {
-        Self::Clear { policy, key }
+        Self::Clear { policy, key, force: false }
+    }
+
+    /// Returns a [`Clear`](Self::Clear) that also clears a running total in a shard of `version`.
+    pub fn forced_clear(policy: PolicyId, key: Fingerprint, version: ShardVersion) -> ShardCommand {
+        Self::Clear { policy, key, force: version.rules().guarded_resets }
     }
 
     /// Returns a command that binds the ID of `key` to its digest, executes nothing, and answers
@@ -265,6 +272,8 @@ impl ShardCommand {
             Self::Reset { .. } | Self::ChangePolicies(_) | Self::Bounds(_) => ShardVersion::FIRST,
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => ShardVersion::FIRST,
             Self::Adjust { window: Some(_), .. } => ShardVersion::V4,
+            Self::SetOverride { value, .. } if value.plan.is_some() => ShardVersion::V9,
+            Self::Clear { force: true, .. } => ShardVersion::V9,
             Self::SetOverride { value, .. } if value.anchor.is_some() => ShardVersion::V4,
             Self::Assign(assign) if assign.kind != AssignKind::Event => ShardVersion::V6,
             Self::Erase(_) => ShardVersion::V6,
@@ -295,7 +304,7 @@ impl ShardCommand {
             Self::Renew { charges, .. } => (None, &charges[..]),
             Self::Reset { policy, key }
             | Self::ResetAndCount { policy, key }
-            | Self::Clear { policy, key }
+            | Self::Clear { policy, key, .. }
             | Self::Adjust { policy, key, .. }
             | Self::Block { policy, key, .. }
             | Self::Unblock { policy, key }
@@ -358,7 +367,9 @@ impl ShardCommand {
             Self::Credit(credit) => 32 + credit.change.key.len() + credit.change.id.len(),
             Self::Assign(assign) => 96 + assign.text_bytes(),
             Self::Erase(erase) => 96 + erase.removal.text_bytes(),
-            Self::SetOverride { value, .. } => 128 + value.key.len() + value.reason.len(),
+            Self::SetOverride { value, .. } => {
+                128 + value.key.len() + value.reason.len() + value.plan.as_ref().map_or(0, |plan| 4 + plan.len())
+            }
             _ => 0,
         };
         wrapper + names + 56 + 56 * self.keys().count() + more

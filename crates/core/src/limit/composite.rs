@@ -2,7 +2,7 @@
 //!
 //! A check takes two passes. The first collects every limit's verdict and changes nothing. The second charges the
 //! limits if the check is granted, and fills in each limit's resulting status. A shadow-mode policy gets a verdict but
-//! cannot deny the check. A disabled policy is not evaluated, and neither is an unlimited key.
+//! cannot deny the check. A disabled policy is not evaluated, and neither is an unlimited key, unless it is blocked.
 //!
 //! A policy that records usage counts every granted check: also if it would have denied it in shadow mode, and also for
 //! an unlimited key, which it reports like a shadow-mode limit of `u64::MAX` that allows.
@@ -61,7 +61,7 @@ pub(crate) fn decide(
     }
     combine_verdicts(&mut decision, limits.len());
     let mut answers = decision.limits.iter_mut();
-    for limit in limits.iter_mut().filter(|limit| !limit.effective.is_disabled(limit.state)) {
+    for limit in limits.iter_mut().filter(|limit| !limit.effective.is_left_out(limit.state, limit.cost, t)) {
         let Some(answer) = answers.next() else { break };
         let expires = expires.filter(|_| !limit.effective.options.is_fixed);
         let is_chargeable = !limit.is_skipped && (limit.cost > Cost::ZERO || expires.is_some());
@@ -92,7 +92,7 @@ pub(crate) fn peek(limits: &[LimitToPeek<'_>], t: Stamp, max_delay: Option<Micro
         push_verdict(&mut decision.limits, &limit.effective, limit.state, limit.cost, limit.ordinal, t, max_delay);
     }
     combine_verdicts(&mut decision, limits.len());
-    let asked = limits.iter().filter(|limit| !limit.effective.is_disabled(limit.state));
+    let asked = limits.iter().filter(|limit| !limit.effective.is_left_out(limit.state, limit.cost, t));
     for (answer, limit) in decision.limits.iter_mut().zip(asked) {
         limit.effective.report(answer, limit.state, t);
     }
@@ -109,19 +109,19 @@ fn push_verdict(
     t: Stamp,
     max_delay: Option<Micros>,
 ) {
-    if effective.is_disabled(state) {
+    if effective.is_left_out(state, cost, t) {
         return;
     }
     let policy = effective.policy;
-    let is_only_counted = policy.record_usage && effective.is_unlimited(state);
+    let is_unlimited = effective.is_unlimited(state);
     let Verdict { allowed, retry_after, delay } = match policy.max_cost {
-        _ if is_only_counted => Verdict::granted(),
+        _ if is_unlimited => effective.unlimited_verdict(state, cost, t),
         // Only shadow-mode policies get here, and they report "never granted". For an enforced policy the shard has
         // already refused the whole check.
         Some(max) if cost > max => Verdict { allowed: false, retry_after: None, delay: None },
         _ => effective.verdict(state, t, cost, max_delay),
     };
-    let shadow = policy.mode == Mode::Shadow || is_only_counted;
+    let shadow = policy.mode == Mode::Shadow || (is_unlimited && allowed);
     answers.push(LimitAnswer {
         policy: policy.id,
         ordinal,

@@ -59,10 +59,23 @@ impl<'a> EffectiveLimit<'a> {
         self.assignment.filter(|assignment| self.policy.plan(&assignment.plan).is_some())
     }
 
-    /// Returns whether the limit is neither evaluated nor reported for the key.
+    /// Returns whether the limit is neither evaluated nor reported in a check of `cost` at `t`.
     #[inline]
-    pub(crate) fn is_disabled(&self, state: &State) -> bool {
-        self.policy.mode == Mode::Disabled || (self.is_unlimited(state) && !self.policy.record_usage)
+    pub(crate) fn is_left_out(&self, state: &State, cost: Cost, t: Stamp) -> bool {
+        self.policy.mode == Mode::Disabled
+            || (self.is_unlimited(state) && !self.policy.record_usage && self.unlimited_verdict(state, cost, t).allowed)
+    }
+
+    /// Returns the verdict for an unlimited key, which only a block can deny.
+    pub(super) fn unlimited_verdict(&self, state: &State, cost: Cost, t: Stamp) -> Verdict {
+        if crate::planted!(UnlimitedKeyEscapesBlock) {
+            return Verdict::granted();
+        }
+        let applies = self.version.rules().unlimited_blocks && self.policy.mode == Mode::Enforce && cost > Cost::ZERO;
+        match state.blocked_until(t) {
+            Some(until) if applies => Verdict::denied(Some(Micros(until.0 - t.0))),
+            _ => Verdict::granted(),
+        }
     }
 
     #[inline]
@@ -90,16 +103,29 @@ impl<'a> EffectiveLimit<'a> {
         Cow::Owned(self.assignment.into_iter().fold(algorithm, |algorithm, it| self.policy.planned(algorithm, it)))
     }
 
+    /// Returns the key's numbers without its override, in its own period if it has one.
+    pub(crate) fn own(&self, state: &State) -> AlgorithmDef {
+        self.base().into_owned().with_own_period(state.own_period())
+    }
+
+    /// Returns whether the key recovers more slowly than one with its policy's numbers.
+    pub(crate) fn recovers_slowly(&self, state: &State) -> bool {
+        (self.assignment.is_some() || state.overridden().is_some())
+            && self.algorithm(state).recovers_slower_than(&self.policy.algorithm)
+    }
+
     /// Returns the key's effective algorithm.
     pub(crate) fn algorithm(&self, state: &State) -> AlgorithmDef {
         state.algorithm(&self.base())
     }
 
-    /// Returns whether the key's plan or override sets a window or a rate of its own.
+    /// Returns whether the key's plan, override or own period gives it a window or a rate of its own.
     pub(crate) fn has_own_pace(&self, state: &State) -> bool {
         let sets_pace =
             |it: &Assignment| it.anchor.is_some() || self.policy.plan(&it.plan).is_some_and(Override::sets_pace);
-        self.planned().is_some_and(sets_pace) || state.overridden().is_some_and(|value| value.sets_pace())
+        self.planned().is_some_and(sets_pace)
+            || state.overridden().is_some_and(|value| value.sets_pace())
+            || state.own_period().is_some()
     }
 
     /// Returns the usage that counts at `t` under the key's `algorithm`: its own, and the forfeited part of its limit.
@@ -120,15 +146,18 @@ impl<'a> EffectiveLimit<'a> {
         self.counted(state, &algorithm, t).used_units(&algorithm, t)
     }
 
-    /// Applies what time alone changes by `t`, in order: the ends of the key's override and of a recorded window.
+    /// Applies what time alone changes by `t`, in order: the ends of the key's override, of a recorded window and of its
+    /// own period.
     pub(crate) fn advance(&self, state: &mut State, t: Stamp) {
         if let Some(end) = state.override_end().filter(|end| *end <= t) {
             self.end_window(state, end);
+            state.end_own_period(end);
             let carried = self.carried(state, end);
             state.end_override((&self.base(), self.version), t);
             self.carry(state, carried, end);
         }
         self.end_window(state, t);
+        state.end_own_period(t);
     }
 
     /// Copies the limit's status at `t` into `answer`.
@@ -136,7 +165,7 @@ impl<'a> EffectiveLimit<'a> {
     pub(crate) fn report(&self, answer: &mut LimitAnswer, state: &State, t: Stamp) {
         let status = self.status(state, t);
         (answer.limit, answer.remaining, answer.reset_after) = (status.limit, status.remaining, status.reset_after);
-        let is_only_counted = self.policy.record_usage && self.is_unlimited(state);
+        let is_only_counted = self.policy.record_usage && answer.allowed && self.is_unlimited(state);
         if is_only_counted {
             (answer.limit, answer.remaining) = (u64::MAX, u64::MAX);
         }
@@ -298,6 +327,7 @@ impl<'a> EffectiveLimit<'a> {
         self.correct_credits(state, now, units, paid);
         self.count(state, t, units, None);
         self.debug_assert_total(state, t, total, units);
+        self.give_back_aside(state, t, units);
         // A later refund may take the last units while other charges remain. A reset must still void those.
         let may_end_early =
             units < 0 && t < before && (algorithm.is_first_use() || self.version.rules().kept_boundaries);

@@ -77,7 +77,7 @@ impl EffectiveLimit<'_> {
 
     /// Returns the policy's fraction at `t`, if the key is in the policy's window.
     fn policy_fraction(&self, state: &State, t: Stamp) -> ForfeitedFraction {
-        match self.forfeited {
+        match self.forfeited.filter(|_| state.own_period().is_none()) {
             Some(fraction) if self.own_algorithm(state).has_same_pace(&self.policy.algorithm) => fraction.at(t),
             _ => ForfeitedFraction::NONE,
         }

@@ -1,5 +1,5 @@
-//! The facts about one key besides its usage: an override, a block, a usage record, a forfeited fraction, and which of
-//! its charges can be refunded.
+//! The facts about one key besides its usage: an override, a block, a period of its own, a usage record, a forfeited
+//! fraction, and which of its charges can be refunded.
 //!
 //! They wrap the key's usage in the table. A key without them therefore pays nothing for them, and they are migrated,
 //! swept, bounded and copied on write like any state.
@@ -9,12 +9,13 @@
 use std::sync::Arc;
 
 use super::billing::record::{UsageRecord, earlier};
+use super::effective::EffectiveLimit;
 use super::forfeited::ForfeitedFraction;
 use super::state::State;
 use crate::caps;
 use crate::digest::{Hash, Part};
 use crate::ids::Position;
-use crate::policy::{AlgorithmDef, Override, PolicyDef};
+use crate::policy::{AlgorithmDef, Override, OwnPeriod, PolicyDef};
 use crate::units::{Micros, Stamp};
 use crate::version::ShardVersion;
 
@@ -34,6 +35,10 @@ pub(crate) struct StateWithMetadata {
     pub(crate) record: Option<UsageRecord>,
     /// The key's own forfeited fraction.
     pub(crate) fraction: ForfeitedFraction,
+    /// The key's windows after a change of its plan or anchor, as far as they differ from its calendar's.
+    pub(crate) period: Option<Arc<OwnPeriod>>,
+    /// The usage in the key's own window, while an override gives it another. A record has [its own](super::aside).
+    pub(crate) aside: Option<Box<State>>,
     /// The time from which [`State::tidy`] has something to drop, as of its last call.
     pub(crate) due: Stamp,
 }
@@ -41,7 +46,10 @@ pub(crate) struct StateWithMetadata {
 /// An override with its hash, so that a charge need not hash its text again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HashedOverride {
+    /// The part that is [in force](Override::in_force).
     pub(crate) value: Arc<Override>,
+    /// The whole override, if it names the plan that it belongs to.
+    pub(crate) planned: Option<Arc<Override>>,
     pub(crate) hash: u128,
 }
 
@@ -62,18 +70,44 @@ impl VoidBefore {
     }
 }
 
+fn hash_override(hash: Hash, value: &Override) -> Hash {
+    let Override { key, limit, window, anchor, capacity, refill, queue, rate, unlimited, until, reason, plan } = value;
+    let rates = [refill, rate]
+        .into_iter()
+        .flat_map(|rate| [rate.map(|rate| rate.units), rate.map(|rate| rate.period.0 as u64)]);
+    let times = [window.map(|window| window.0 as u64), until.map(|until| until.0 as u64)];
+    let numbers = [*limit, *capacity, *queue].into_iter().chain(times).chain(rates);
+    let hash = hash.bytes(key.as_bytes()).bytes(reason.as_bytes()).word((*unlimited).into());
+    let hash = anchor.map_or(hash, |anchor| hash.word(anchor.seconds() as u64).word(anchor.is_instant().into()));
+    let hash = plan.as_ref().map_or(hash, |plan| hash.bytes(plan.as_bytes()));
+    numbers.fold(hash, |hash, number| hash.word(number.unwrap_or(u64::MAX)))
+}
+
 impl HashedOverride {
-    pub(crate) fn new(value: Arc<Override>) -> Self {
-        let Override { key, limit, window, anchor, capacity, refill, queue, rate, unlimited, until, reason } = &*value;
-        let rates = [refill, rate]
-            .into_iter()
-            .flat_map(|rate| [rate.map(|rate| rate.units), rate.map(|rate| rate.period.0 as u64)]);
-        let times = [window.map(|window| window.0 as u64), until.map(|until| until.0 as u64)];
-        let numbers = [*limit, *capacity, *queue].into_iter().chain(times).chain(rates);
-        let hash = Hash::of(Part::Override).bytes(key.as_bytes()).bytes(reason.as_bytes()).word((*unlimited).into());
-        let hash = anchor.map_or(hash, |anchor| hash.word(anchor.seconds() as u64).word(anchor.is_instant().into()));
-        let hash = numbers.fold(hash, |hash, number| hash.word(number.unwrap_or(u64::MAX))).end();
-        HashedOverride { value, hash }
+    pub(crate) fn new(value: Arc<Override>, planned: Option<Arc<Override>>) -> Self {
+        let hash =
+            planned.iter().fold(hash_override(Hash::of(Part::Override), &value), |hash, it| hash_override(hash, it));
+        HashedOverride { value, planned, hash: hash.end() }
+    }
+
+    /// Returns `whole` as it applies to the key of `limit`.
+    pub(crate) fn under(limit: &EffectiveLimit<'_>, whole: Arc<Override>) -> Self {
+        if whole.plan.is_none() {
+            return HashedOverride::new(whole, None);
+        }
+        let plan = limit.assignment.and_then(|it| it.real()).map(|it| &*it.plan);
+        HashedOverride::new(Arc::new(whole.in_force(limit.policy, plan)), Some(whole))
+    }
+
+    /// Returns the override as it was set, with its plan if it has got one since.
+    pub(crate) fn whole(&self) -> &Arc<Override> {
+        self.planned.as_ref().unwrap_or(&self.value)
+    }
+
+    /// Returns the accounted size.
+    pub(crate) fn bytes(&self) -> u64 {
+        let bytes = |it: &Arc<Override>| 224 + it.key.len() + it.reason.len() + it.plan.as_ref().map_or(0, String::len);
+        (bytes(&self.value) + self.planned.as_ref().map_or(0, bytes)) as u64
     }
 }
 
@@ -84,7 +118,18 @@ impl StateWithMetadata {
 
     /// Returns the key's effective numbers under a policy with `algorithm`.
     pub(super) fn algorithm(&self, algorithm: &AlgorithmDef) -> AlgorithmDef {
-        self.value().map_or_else(|| algorithm.clone(), |value| algorithm.overridden(value))
+        let own = algorithm.clone().with_own_period(self.period.as_ref());
+        match self.value() {
+            Some(value) => own.overridden(value),
+            None => own,
+        }
+    }
+
+    /// Puts in force the part of the override that applies under the policy and the plan of `limit`.
+    pub(crate) fn reapply_override(&mut self, limit: &EffectiveLimit<'_>) {
+        if let Some(whole) = self.overridden.as_ref().and_then(|it| it.planned.clone()) {
+            self.overridden = Some(HashedOverride::under(limit, whole));
+        }
     }
 
     /// Replaces the override at `t` for a key whose other numbers are `base`.
@@ -166,6 +211,8 @@ impl State {
                 refundable_until: none,
                 record: None,
                 fraction: ForfeitedFraction::NONE,
+                period: None,
+                aside: None,
                 due: none,
             }));
         }
@@ -189,16 +236,28 @@ impl State {
         }
     }
 
+    /// Returns the part of the key's override that is in force.
     #[inline]
     pub(crate) fn overridden(&self) -> Option<&Arc<Override>> {
         Some(&self.annotations()?.overridden.as_ref()?.value)
     }
 
-    /// Returns whether the key's override or recorded window may have ended by `t`.
+    /// Returns the key's [whole](HashedOverride::whole) override.
+    pub(crate) fn whole_override(&self) -> Option<&Arc<Override>> {
+        Some(self.annotations()?.overridden.as_ref()?.whole())
+    }
+
+    #[inline]
+    pub(crate) fn own_period(&self) -> Option<&Arc<OwnPeriod>> {
+        self.annotations()?.period.as_ref()
+    }
+
+    /// Returns whether the key's override, own period or recorded window may have ended by `t`.
     #[inline]
     pub(crate) fn may_have_ended(&self, t: Stamp) -> bool {
         self.annotations().is_some_and(|annotated| {
-            (annotated.record.is_some() && annotated.due <= t) || self.override_end().is_some_and(|end| end <= t)
+            ((annotated.record.is_some() || annotated.period.is_some()) && annotated.due <= t)
+                || self.override_end().is_some_and(|end| end <= t)
         })
     }
 
@@ -225,6 +284,13 @@ impl State {
     pub(crate) fn needs_version_7(&self) -> bool {
         self.record().is_some_and(UsageRecord::needs_version_7)
             || matches!(self.usage(), State::HeldBucket(bucket) if bucket.holds.is_summed())
+    }
+
+    /// Returns whether the state needs shard version 9.
+    pub(crate) fn needs_version_9(&self) -> bool {
+        self.annotations().is_some_and(|it| it.period.is_some() || it.aside.is_some())
+            || self.whole_override().is_some_and(|value| value.plan.is_some())
+            || self.running().is_some_and(|running| running.cover.is_some())
     }
 
     /// Voids the charges before `position`, where the key's first-use window has lost its last unit. The next window may
@@ -265,15 +331,15 @@ impl State {
     pub(crate) fn set_override(
         &mut self,
         base: (&AlgorithmDef, ShardVersion),
-        value: Option<Arc<Override>>,
+        value: Option<HashedOverride>,
         t: Stamp,
         position: Position,
         policy_void: Position,
     ) {
-        if value.as_ref().is_some_and(|value| value.sets_pace()) {
+        if value.as_ref().is_some_and(|it| it.value.sets_pace()) {
             self.adopt_void(policy_void);
         }
-        self.annotate().change_override(base, value.map(HashedOverride::new), t, VoidBefore::at(position));
+        self.annotate().change_override(base, value, t, VoidBefore::at(position));
     }
 
     /// Makes the boundary of void charges at `position` the key's own, unless it has one. It then stays when that of the
@@ -301,22 +367,30 @@ impl State {
         }
     }
 
-    /// Converts the state from a policy's algorithm `old` to `new`, which takes effect at `t`.
-    pub(crate) fn change_policy(self, old: &AlgorithmDef, new: &AlgorithmDef, t: Stamp) -> State {
-        let State::WithMetadata(mut annotated) = self else { return self.migrate(old, new, t) };
-        if !old.is_same_kind(new) {
+    /// Converts the state from one generation of its policy to the `next`, which takes effect at `t`.
+    pub(crate) fn change_policy(self, before: &EffectiveLimit<'_>, next: &EffectiveLimit<'_>, t: Stamp) -> State {
+        let (old_base, new_base) = (before.base(), next.base());
+        let State::WithMetadata(mut annotated) = self else { return self.migrate(&old_base, &new_base, t) };
+        if !old_base.is_same_kind(&new_base) {
             return State::NEW;
         }
-        let (old, new) = (annotated.algorithm(old), annotated.algorithm(new));
+        let old = annotated.algorithm(&old_base);
+        let keeps_base_pace = old_base.has_same_pace(&new_base);
+        annotated.period.take_if(|_| !keeps_base_pace);
+        annotated.reapply_override(next);
+        let new = annotated.algorithm(&new_base);
         if !old.has_same_pace(&new) {
-            annotated.void = None;
+            // The policy has no new boundary if it is only another part of the override that applies.
+            let void = annotated.void.unwrap_or_default();
+            let keep_until = void.keep_until.max(t.saturating_add(new.refundable_for(old.size().max(new.size()))));
+            annotated.void = keeps_base_pace.then_some(VoidBefore { stamp: t, keep_until, ..void });
         }
         annotated.usage = annotated.usage.migrate(&old, &new, t);
         State::WithMetadata(annotated)
     }
 
-    /// Drops the annotations that have run out by `t`, and returns the bare usage if none is left. An override or a
-    /// recorded window that has ended must already be removed.
+    /// Drops the annotations that have run out by `t`, and returns the bare usage if none is left. An override, an own
+    /// period or a recorded window that has ended must already be removed.
     #[inline]
     pub(crate) fn tidy(self, algorithm: &AlgorithmDef, policy: &PolicyDef, t: Stamp) -> State {
         let State::WithMetadata(mut annotated) = self else { return self };
@@ -324,6 +398,9 @@ impl State {
         annotated.void.take_if(|void| !has_override && void.keep_until <= t);
         let void_until = annotated.void.filter(|_| !has_override).map(|void| void.keep_until);
         let mut due = void_until.into_iter().chain(annotated.value().and_then(|value| value.until)).min();
+        if let Some(period) = &annotated.period {
+            due = earlier(due, period.expires);
+        }
         annotated.fraction.ppm = annotated.fraction.ppm_at(t);
         for until in [&mut annotated.blocked_until, &mut annotated.refundable_until, &mut annotated.fraction.until] {
             if *until <= t {

@@ -124,6 +124,8 @@ impl State {
                     && self.running().is_none_or(|it| {
                         it.not_before <= t && it.aside.as_ref().is_none_or(|aside| aside.is_possible(algorithm, t))
                     })
+                    && self.own_period().is_none_or(|period| period.is_possible(t))
+                    && annotated.aside.as_ref().is_none_or(|aside| aside.is_possible(algorithm, t))
                     && self.wallet().is_none_or(|wallet| wallet.is_possible(t))
                     && annotated.usage.is_possible(&annotated.algorithm(algorithm), t)
             }

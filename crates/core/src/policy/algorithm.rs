@@ -1,6 +1,8 @@
 //! The rate limiting algorithms with their parameters. The module `limit` evaluates them.
 
-use super::{Anchor, Calendar, Override};
+use std::sync::Arc;
+
+use super::{Anchor, Calendar, Override, OwnPeriod};
 use crate::units::{Micros, Rate, Stamp};
 
 /// A rate limiting algorithm with its parameters. `docs/semantics.md` defines each one.
@@ -195,6 +197,23 @@ impl AlgorithmDef {
             }
             (algorithm, _) => algorithm,
         }
+    }
+
+    /// Returns the algorithm with a key's own period, if there is both a calendar and a `period`.
+    pub(crate) fn with_own_period(self, period: Option<&Arc<OwnPeriod>>) -> Self {
+        match (self, period) {
+            (Self::CalendarWindow { limit, calendar, nominal_window }, Some(period)) => {
+                Self::CalendarWindow { limit, calendar: calendar.with_own_period(Arc::clone(period)), nominal_window }
+            }
+            (algorithm, _) => algorithm,
+        }
+    }
+
+    /// Returns whether a key with these numbers recovers more slowly than one with `other`: it has a longer window, a slower
+    /// rate, or a bucket that takes longer to fill.
+    pub(crate) fn recovers_slower_than(&self, other: &AlgorithmDef) -> bool {
+        let has_slower_rate = self.rate().zip(other.rate()).is_some_and(|(own, other)| own.is_slower_than(other));
+        has_slower_rate || self.recovery_time() > other.recovery_time()
     }
 
     /// Returns the start and the end of the window that [`next_reset`](Self::next_reset) ends.

@@ -26,7 +26,9 @@ impl Reader<'_> {
             self.add("window", "window and calendar both set the window; remove one of them".into());
         }
         let timezone = self.text("timezone", false).unwrap_or("UTC");
-        let period = match self.field("calendar", false, period)? {
+        // A mistake here must not make the fields that need a calendar look wrong too.
+        let Some(period) = self.field("calendar", false, period) else { return Calendar::new(Period::Day, "UTC").ok() };
+        let period = match period {
             Period::Week { .. } => Period::Week { starts_on: self.field("starts_on", false, weekday).unwrap_or(1) },
             Period::Month { .. } => Period::Month { starts_on: self.field("starts_on", false, month_day).unwrap_or(1) },
             period => {
@@ -41,7 +43,7 @@ impl Reader<'_> {
         };
         let anchor = self.anchor();
         let calendar = Calendar::new(period, timezone).map_err(|problem| self.add(problem.field, problem.message));
-        Some(anchor.into_iter().fold(calendar.ok()?, Calendar::anchored))
+        Some(anchor.into_iter().fold(calendar.ok().or_else(|| Calendar::new(period, "UTC").ok())?, Calendar::anchored))
     }
 
     fn anchor(&mut self) -> Option<Anchor> {

@@ -143,22 +143,6 @@ const RULES: &[(Setting, Rule)] = &[
         ),
     ),
     (
-        RECORD_USAGE,
-        Rule::Warning(
-            |it| it.closing_time() == Micros(0),
-            "without final_after, a refund or settlement that comes after the end of its window leaves the full charge on \
-             the invoice; set final_after = \"1h\", and export an hour after the end",
-        ),
-    ),
-    (
-        RECORD_USAGE,
-        Rule::Warning(
-            |it| it.keep_usage.is_none() && has_window_under(it, DAY),
-            "record_usage keeps only a key's last three ended windows, so with windows under a day a daily export can miss \
-         totals; set keep_usage, export more often, or use a longer window",
-        ),
-    ),
-    (
         CREDITS,
         Rule::Warning(
             |it| it.mode == Mode::Shadow,

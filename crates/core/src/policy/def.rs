@@ -49,11 +49,12 @@ pub struct PolicyDef {
     pub track_keys: bool,
     /// Whether shards keep each key's text and the totals of its ended windows, so that usage can be listed.
     pub record_usage: bool,
-    /// The time after its end for which a recorded window can still be corrected: at most a day.
+    /// The time after its end for which a recorded window can still be corrected: at most a day. A cluster
+    /// [fills in](Self::with_retention) the default.
     pub final_after: Option<Micros>,
     /// Whether keys may hold prepaid units, which they spend beyond their limit.
     pub credits: bool,
-    /// The time after their end for which a key keeps its totals: at most 400 days.
+    /// The time after their end for which a key keeps its totals: at most 400 days. A cluster fills in the default.
     pub keep_usage: Option<Micros>,
     /// The numbers of the plans that name this policy, in the order of the plans' names.
     pub plans: Vec<PlanLimit>,
@@ -94,7 +95,7 @@ impl PolicyDef {
         PolicyDef { id, ..self }
     }
 
-    /// Returns `final_after`, or its default: an hour with `credits`, and otherwise 0.
+    /// Returns `final_after`. A stored policy that lacks it has an hour with `credits`, and otherwise 0.
     pub fn closing_time(&self) -> Micros {
         self.final_after.unwrap_or(if self.credits { caps::RESERVATION } else { Micros(0) })
     }

@@ -232,6 +232,10 @@ impl<'a> Reader<'a> {
                 Role::Parameter | Role::Plans => None,
             };
         }
+        // Without the field, the policy would get the default. No total can be final sooner.
+        if policy.record_usage && self.value("final_after").is_some() {
+            policy.final_after.get_or_insert(Micros(SPAN_MIN_US));
+        }
         policy
     }
 

@@ -31,6 +31,30 @@ pub struct PolicyFile {
     pub overrides: Vec<OverrideSpec>,
     /// The plans, in the order of the file.
     pub plans: Vec<PlanSpec>,
+    /// The line of each policy's name.
+    lines: HashMap<String, usize>,
+}
+
+impl PolicyFile {
+    /// Fills in the [defaults](PolicyDef::with_retention) that a cluster gives to the policies. `file_name` is for errors.
+    ///
+    /// # Errors
+    /// Returns a problem for each policy whose windows are too short for them.
+    pub fn with_retention(mut self, file_name: &str) -> Result<PolicyFile, Vec<Problem>> {
+        let mut problems = Vec::new();
+        for policy in self.defs.iter_mut().filter(|policy| policy.record_usage) {
+            match policy.clone().with_retention() {
+                Ok(completed) => *policy = completed,
+                Err(found) => problems.push(Problem {
+                    file: file_name.to_owned(),
+                    line: self.lines.get(&policy.name).copied().unwrap_or(1),
+                    message: format!("policy {:?}: {found}", policy.name),
+                }),
+            }
+        }
+        problems.truncate(caps::REPORTED_ERRORS);
+        if problems.is_empty() { Ok(self) } else { Err(problems) }
+    }
 }
 
 /// One error in a policy file.
@@ -74,11 +98,11 @@ pub fn parse_file(text: &str, file_name: &str) -> Result<PolicyFile, Vec<Problem
         }
         file.survey(part, &mut lists);
     }
-    let mut policies = file.policies(&lists.policies);
+    let (mut policies, lines) = file.policies(&lists.policies);
     let plans = file.plans(&lists.plans, &mut policies);
     let overrides = file.overrides(&lists.overrides, &policies);
     if file.problems.is_empty() {
-        return Ok(PolicyFile { defs: policies, overrides, plans });
+        return Ok(PolicyFile { defs: policies, overrides, plans, lines });
     }
     let more = |first: Problem, more| Problem { message: format!("and {more} more errors"), ..first };
     let mut problems = file.problems.finish(more);
@@ -181,17 +205,18 @@ impl File<'_> {
         }
     }
 
-    fn policies(&mut self, list: &List<'_>) -> Vec<PolicyDef> {
+    /// Returns the policies, and the line of each one's name.
+    fn policies(&mut self, list: &List<'_>) -> (Vec<PolicyDef>, HashMap<String, usize>) {
         if list.len > caps::POLICIES {
             self.add(list.start, format!("the file has {} policies; the maximum is {}", list.len, caps::POLICIES));
-            return Vec::new();
+            return Default::default();
         }
         let (mut policies, mut first_lines) = (Vec::new(), HashMap::new());
         list.read("policy", |part, value| {
             policies.extend(self.policy(part, value));
             self.reject_duplicate_name(part, "policy", value, &mut first_lines);
         });
-        policies
+        (policies, first_lines)
     }
 
     fn policy(&mut self, part: &Part, value: &Spanned<DeValue<'_>>) -> Option<PolicyDef> {

@@ -18,6 +18,7 @@ mod overrides;
 mod plans;
 mod portion;
 mod problem;
+mod retention;
 mod set;
 mod setting;
 mod subscription;
@@ -28,6 +29,7 @@ mod values;
 mod write;
 
 pub use algorithm::AlgorithmDef;
+pub(crate) use calendar::OwnPeriod;
 pub use calendar::{Anchor, Calendar, InvalidAnchor, Period};
 pub use change::PolicyChange;
 pub use compatibility::page::combinations_page;

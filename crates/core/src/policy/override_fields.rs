@@ -41,7 +41,7 @@ pub fn read_override(fields: &[Field<'_>]) -> Result<OverrideSpec, Vec<Mistake>>
 /// Like [`read_override`], given also the source text of each field's value.
 pub(super) fn read_with_literals(fields: &[Field<'_>], literals: &[&str]) -> Result<OverrideSpec, Vec<Mistake>> {
     let mut reader = Reader::new("override", fields, literals)?;
-    reader.allow_only(fields, &[&["policy", "key"][..], &NUMBERS, &["until", "reason"]].concat());
+    reader.allow_only(fields, &[&["policy", "key"][..], &NUMBERS, &["until", "reason", "plan"]].concat());
     let [policy, key] = ["policy", "key"].map(|name| {
         if reader.value(name).is_none() && !reader.misnamed.contains(&name) {
             reader.mistakes.push(Mistake {
@@ -60,6 +60,7 @@ pub(super) fn read_with_literals(fields: &[Field<'_>], literals: &[&str]) -> Res
         key,
         until: reader.field("until", false, Given::time),
         reason: reader.text("reason", false).unwrap_or_default().to_owned(),
+        plan: reader.text("plan", false).map(str::to_owned),
         ..reader.numbers()
     };
     for problem in value.text_problems() {

@@ -1,6 +1,7 @@
 //! Overrides, which give one key of one policy other numbers.
 
-use super::{Anchor, FieldProblem};
+use super::validate::name_problem;
+use super::{Anchor, FieldProblem, PolicyDef};
 use crate::caps;
 use crate::units::{Micros, Rate, Stamp};
 
@@ -39,6 +40,11 @@ pub struct Override {
     pub until: Option<Stamp>,
     /// Free text for operators.
     pub reason: String,
+    /// The plan that the override belongs to. Under another plan or none, it [only lowers](Self::in_force) the key's numbers.
+    ///
+    /// With `None`, that is the key's present plan, which the shard fills in when the key leaves it. The name is empty
+    /// if the key had no plan.
+    pub plan: Option<String>,
 }
 
 impl Override {
@@ -74,6 +80,67 @@ impl Override {
             || self.refill.or(self.rate).is_some()
     }
 
+    /// Returns the part of the override that applies to a key that has `plan` or none. Unless the override belongs to that
+    /// plan, those are its anchor, and the numbers that are lower than both plans'.
+    ///
+    /// ```
+    /// use quorate_core::{AlgorithmDef, Micros, Override, PolicyDef};
+    /// let policy = PolicyDef::new("api", AlgorithmDef::FixedWindow { limit: 100, window: Micros(1_000_000) });
+    /// let mut value = Override::new("acme");
+    /// (value.limit, value.plan) = (Some(500), Some("starter".into()));
+    /// assert_eq!([Some("starter"), None].map(|plan| value.in_force(&policy, plan).limit), [Some(500), None]);
+    /// ```
+    #[must_use]
+    pub fn in_force(&self, policy: &PolicyDef, plan: Option<&str>) -> Override {
+        let whole = Override { plan: None, ..self.clone() };
+        match self.plan.as_deref() {
+            Some(own) if Some(own) != plan || crate::planted!(SuspendedOverrideNeverResumes) => {
+                let lowering = |plan: &str| whole.lowering(policy, policy.plan(plan));
+                lowering(own).shared_with(&lowering(plan.unwrap_or_default()))
+            }
+            _ => whole,
+        }
+    }
+
+    /// Returns the override without the numbers that give more than `policy` does under a plan with `numbers`, or as much.
+    fn lowering(&self, policy: &PolicyDef, numbers: Option<&Override>) -> Override {
+        let mut lower = Override { unlimited: false, ..self.clone() };
+        if numbers.is_some_and(|numbers| numbers.unlimited) {
+            return lower;
+        }
+        let base = numbers.map_or_else(|| policy.algorithm.clone(), |numbers| policy.algorithm.overridden(numbers));
+        let (_, units) = base.units();
+        if let Some((window, usual)) = self.window.zip(base.window()) {
+            // A limit means nothing without its window.
+            let limit = self.limit.unwrap_or(units);
+            let is_slower = Rate { units: limit, period: window }.is_slower_than(Rate { units, period: usual });
+            if self.limit != Some(0) && !(limit <= units && is_slower) {
+                (lower.limit, lower.window) = (None, None);
+            }
+            return lower;
+        }
+        for own in [&mut lower.limit, &mut lower.capacity, &mut lower.queue] {
+            own.take_if(|own| *own >= units.max(1) || crate::planted!(PlanChangeSuspendsLowerLimit));
+        }
+        for own in [&mut lower.refill, &mut lower.rate] {
+            own.take_if(|own| base.rate().is_some_and(|usual| !own.is_slower_than(usual)));
+        }
+        lower
+    }
+
+    /// Returns the override without the numbers that `other` lacks.
+    fn shared_with(self, other: &Override) -> Override {
+        Override {
+            limit: other.limit.and(self.limit),
+            window: other.window.and(self.window),
+            capacity: other.capacity.and(self.capacity),
+            refill: other.refill.and(self.refill),
+            queue: other.queue.and(self.queue),
+            rate: other.rate.and(self.rate),
+            ..self
+        }
+    }
+
     /// Returns the problems with the fields that do not depend on the policy.
     pub(super) fn text_problems(&self) -> Vec<FieldProblem> {
         let mut found = Vec::new();
@@ -82,6 +149,9 @@ impl Override {
                 let message = format!("{field} has {} bytes; the maximum is {max}", text.len());
                 found.push(FieldProblem { field, message });
             }
+        }
+        if let Some(message) = self.plan.as_deref().filter(|plan| !plan.is_empty()).and_then(name_problem) {
+            found.push(FieldProblem { field: "plan", message: format!("the plan's {message}") });
         }
         if self.until.is_some_and(|until| !(0..=caps::LONGEST_US).contains(&until.0)) {
             let message = "until is out of range; it must be 1970 or later, and within 146,000 years".to_owned();

@@ -62,7 +62,13 @@ impl PolicyDef {
     }
 
     pub(crate) fn validate_override_up_to(&self, value: &Override, units: u64) -> Result<(), PolicyProblems> {
-        PolicyProblems::check(self.number_problems(value, units, value.is_empty()))
+        let mut found = self.number_problems(value, units, value.is_empty());
+        if let Some(plan) = value.plan.as_deref().filter(|plan| !plan.is_empty() && self.plan(plan).is_none()) {
+            let plan: String = plan.chars().take(caps::POLICY_NAME_BYTES).collect();
+            let message = format!("no plan {plan:?} names the policy; give one that does, or leave the plan out");
+            found.push(FieldProblem { field: "plan", message });
+        }
+        PolicyProblems::check(found)
     }
 
     /// Returns the problems of the numbers of an override or a plan. With `lacks_numbers`, that is one of them.
@@ -109,10 +115,8 @@ impl PolicyDef {
         if old.credits && !self.credits {
             losses.push("loses its credits: all lots are voided, and all debts are canceled");
         }
-        if self.keep_usage < old.keep_usage {
-            losses.push("shortens or removes keep_usage: older totals are discarded");
-        } else if old.record_usage && kept(self) < kept(old) {
-            losses.push("sets keep_usage below the 40d that apply without it: older totals are discarded");
+        if old.record_usage && kept(self) < kept(old) {
+            losses.push("shortens keep_usage: older totals are discarded");
         }
         Some(match (&old.algorithm, &self.algorithm) {
             (old, new) if from != to => format!(
@@ -211,8 +215,12 @@ impl Validator {
         for PlanLimit { plan, numbers } in &policy.plans {
             let mut own = Validator::new(self.units);
             own.name(plan);
-            if !numbers.key.is_empty() || !numbers.reason.is_empty() || numbers.until.is_some() {
-                own.add(PLANS, "its numbers can have no key, end or reason".to_owned());
+            if !numbers.key.is_empty()
+                || !numbers.reason.is_empty()
+                || numbers.until.is_some()
+                || numbers.plan.is_some()
+            {
+                own.add(PLANS, "its numbers can have no key, end, reason or plan".to_owned());
             }
             own.found.extend(policy.number_problems(numbers, self.units, false));
             let plan: String = plan.chars().take(caps::POLICY_NAME_BYTES).collect();

@@ -22,6 +22,7 @@ use crate::ids::Position;
 use crate::ids::{Index, Term};
 use crate::policy::PolicyDefs;
 use crate::units::{Micros, Stamp};
+use crate::version::ShardVersion;
 use crate::{caps, reasons};
 
 /// The result of an entry that has no effect, and of an upgrade.
@@ -46,7 +47,7 @@ impl Shard {
         let (is_open, expected) = (self.escrow.is_open(), self.escrow.expected);
         let result = match entry {
             ShardEntry::Upgrade(version) => {
-                self.set_version(self.version().max(*version));
+                self.upgrade(*version, index);
                 return Ok(NO_ANSWERS);
             }
             _ if entry.version() > self.version() => {
@@ -86,6 +87,16 @@ impl Shard {
             _ => return Ok(NO_ANSWERS),
         };
         Ok(if want_answers { Applied { groups: vec![vec![result]] } } else { NO_ANSWERS })
+    }
+
+    /// Raises the shard's version by the entry at `index`, unless it is as high already.
+    fn upgrade(&mut self, version: ShardVersion, index: Index) {
+        // A scheduled change that has taken effect keeps the result that reads have shown.
+        if version.rules().lasting_periods && !self.version().rules().lasting_periods {
+            self.keys.position = Position { index, place: 0 };
+            self.keys.store_due_changes();
+        }
+        self.set_version(self.version().max(version));
     }
 
     /// Applies an entry that holds one command outside any session, without building that entry. The command is refused
@@ -302,10 +313,12 @@ impl Shard {
             ShardCommand::Unblock { policy, key } => count(self.unblock(*policy, *key)),
             ShardCommand::Credit(command) => answer(self.credit(command, position)),
             ShardCommand::Reset { policy, key } => {
-                self.reset(*policy, *key, position).map_or_else(Answer::Refused, |_| Answer::Done)
+                self.reset(*policy, *key, false, position).map_or_else(Answer::Refused, |_| Answer::Done)
             }
-            ShardCommand::ResetAndCount { policy, key } => count(self.reset(*policy, *key, position)),
-            ShardCommand::Clear { policy, key } => self.clear(*policy, *key, position).unwrap_or_else(Answer::Refused),
+            ShardCommand::ResetAndCount { policy, key } => count(self.reset(*policy, *key, false, position)),
+            ShardCommand::Clear { policy, key, force } => {
+                self.clear(*policy, *key, *force, position).unwrap_or_else(Answer::Refused)
+            }
             ShardCommand::SetOverride { policy, key, value, top_up } => {
                 answer(self.set_override(*policy, *key, value, *top_up, position))
             }

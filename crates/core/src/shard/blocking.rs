@@ -42,7 +42,8 @@ impl Shard {
             return Err(Refusal::Invalid(reasons::BLOCK_RANGE));
         }
         let (effective, state) = (self.keys.effective(&resolved), self.keys.stored_state(&resolved, t));
-        let is_enforced = effective.policy.mode == Mode::Enforce && !effective.is_unlimited(&state);
+        let is_enforced = effective.policy.mode == Mode::Enforce
+            && (self.version().rules().unlimited_blocks || !effective.is_unlimited(&state));
         let until = Stamp((t.0 + duration.0).min(caps::LONGEST_US));
         let mut is_longer = until > state.blocked_until(t).unwrap_or(t);
         if crate::planted!(BlockShortened) {

@@ -76,13 +76,14 @@ impl Shard {
         Ok(Some(self.stamp().saturating_add(ttl)))
     }
 
-    /// Returns whether a key of the check has an override, a plan or a scheduled change.
+    /// Returns whether a key of the check has an override, a plan, a scheduled change or a period of its own.
     fn has_own_numbers(&self, check: &Check) -> bool {
         let mut limits = check.limits.iter().filter_map(|limit| self.keys.resolve_key(limit.policy, limit.key).ok());
         limits.any(|limit| {
             self.keys.override_at(limit.key, self.stamp()).is_some()
                 || self.keys.effective(&limit).planned().is_some()
                 || self.keys.awaits_change(&limit)
+                || self.keys.own_period(&limit, self.stamp()).is_some()
         })
     }
 
@@ -222,7 +223,7 @@ impl Shard {
 
     #[cold]
     fn is_unlimited(&self, resolved: &ResolvedLimit, t: Stamp) -> bool {
-        self.keys.effective(resolved).is_unlimited_with(self.keys.override_at(resolved.key, t).as_deref())
+        self.keys.effective(resolved).is_unlimited(&self.keys.stored_state(resolved, t))
     }
 }
 

@@ -59,6 +59,8 @@ pub(crate) struct Escrow {
     /// The policies of an escrow that was opened at version 4 or later, in
     /// ascending order. An earlier opening covers every policy, with the same units for all of a policy's keys.
     pub(crate) policies: Option<Vec<PolicyId>>,
+    /// Whether the escrow is open, and the keys that recover more slowly than their policy take no part in it.
+    pub(crate) spares_slow_keys: bool,
     /// The spans of time in which early grants were lost, without their ends, oldest first.
     pub(crate) lost: Vec<(Stamp, Stamp)>,
 }
@@ -71,6 +73,7 @@ impl Escrow {
     /// Returns the policies of the opening, if it named any.
     pub(super) fn close(&mut self) -> Option<Vec<PolicyId>> {
         self.expected = None;
+        self.spares_slow_keys = false;
         self.policies.take()
     }
 
@@ -94,6 +97,7 @@ impl Escrow {
         let (term, sequence) = self.expected.unwrap_or((Term(0), 0));
         let hash = hash.word(term.0).word(sequence).word(self.lost.len() as u64);
         let hash = self.lost.iter().fold(hash, |hash, (after, before)| hash.word(after.0 as u64).word(before.0 as u64));
+        let hash = if self.spares_slow_keys { hash.word(u64::MAX) } else { hash };
         let Some(policies) = &self.policies else { return hash };
         policies.iter().fold(hash.word(policies.len() as u64), |hash, policy| hash.word(policy.0.into()))
     }
@@ -116,6 +120,10 @@ impl Shard {
         covered.sort_unstable();
         covered.dedup();
         self.escrow.policies = self.keys.has_shares().then_some(covered);
+        self.escrow.spares_slow_keys = self.version().rules().spared_slow_keys;
+        if crate::planted!(SlowKeyPaysForfeit) {
+            self.escrow.spares_slow_keys = false;
+        }
         self.escrow.expected = Some((term, 1));
         Answer::Done
     }

@@ -106,12 +106,32 @@ impl PolicyHistory {
         });
         let lowered = (self.refundable_until > Stamp(0))
             .then(|| Hash::of(Part::LoweredCapacity).word(self.id.0.into()).word(self.refundable_until.0 as u64).end());
-        forfeits.into_iter().chain(options).chain(plans).chain(fraction).chain(past_fractions).chain(lowered)
+        let sparing = self.has_sparing_forfeits().then(|| {
+            let hash = Hash::of(Part::SparingForfeits).word(self.id.0.into());
+            self.past_events().fold(hash, |hash, past| hash.word(past.spares_slow_keys.into())).end()
+        });
+        sparing
+            .into_iter()
+            .chain(forfeits)
+            .chain(options)
+            .chain(plans)
+            .chain(fraction)
+            .chain(past_fractions)
+            .chain(lowered)
     }
 
-    /// Returns the fraction of each past generation, and then of each event in the plan history.
+    /// Returns each past generation, and then each event in the plan history.
+    pub(crate) fn past_events(&self) -> impl Iterator<Item = &PastGeneration> {
+        self.past.iter().chain(&self.plans.events)
+    }
+
+    /// Returns the fraction of each of the [past events](Self::past_events).
     pub(crate) fn past_fractions(&self) -> impl Iterator<Item = ForfeitedFraction> {
-        self.past.iter().chain(&self.plans.events).map(|past| past.fraction)
+        self.past_events().map(|past| past.fraction)
+    }
+
+    pub(crate) fn has_sparing_forfeits(&self) -> bool {
+        self.past_events().any(|past| past.spares_slow_keys)
     }
 
     pub(crate) fn has_past_fractions(&self) -> bool {
@@ -166,7 +186,7 @@ impl PolicyHistory {
         let affects_keys = self.has_keys();
         let gains_plans = version.rules().kept_boundaries && !self.is_planned(before) && !after.plans.is_empty();
         let planned_since = gains_plans.then_some(position).or(self.plans.planned_since);
-        self.end_generation((before, after), t, NO_FORFEIT, version);
+        self.end_generation((before, after), t, (NO_FORFEIT, false), version);
         self.default = DefaultState::new(self.default.at(t).clone().migrate(old, new, t), new);
         self.forfeited.migrate(new, t);
         if crate::planted!(RefundSurvivesRateChange) {
@@ -223,15 +243,16 @@ impl PolicyHistory {
         self.default.stored().is_some() || self.past.iter().any(|past| !past.forfeited.is_zero())
     }
 
-    /// Ends the current generation, that of `policy`, at `t`. Call this before the default state changes.
+    /// Ends the current generation, that of `policy`, at `t`, with a forfeit and whether that spares slow keys. Call this
+    /// before the default state changes.
     pub(super) fn end_generation(
         &mut self,
         (policy, next): (&PolicyDef, &PolicyDef),
         t: Stamp,
-        forfeited: Portion,
+        forfeit: (Portion, bool),
         version: ShardVersion,
     ) {
-        let past = self.retire(policy, t, forfeited, version);
+        let past = self.retire(policy, t, forfeit, version);
         // These events apply only to keys without a usage record.
         let past = PastGeneration { policy: past.policy.at_version(ShardVersion::V4), ..past };
         self.plans.record(past, next, self.default.at(t), version);
@@ -242,21 +263,27 @@ impl PolicyHistory {
         // An override ends lazily, and then needs the fraction of that moment. So each generation has only one.
         let affects_keys = version.rules().key_forfeits && self.has_keys();
         if affects_keys {
-            self.retire(policy, t, NO_FORFEIT, version);
+            self.retire(policy, t, (NO_FORFEIT, false), version);
         }
         self.forfeited.add(&policy.algorithm, t, ppm);
         affects_keys
     }
 
     /// Starts the next generation for the stored keys, and returns the one that ends.
-    fn retire(&mut self, policy: &PolicyDef, t: Stamp, forfeited: Portion, version: ShardVersion) -> PastGeneration {
+    fn retire(
+        &mut self,
+        policy: &PolicyDef,
+        t: Stamp,
+        (forfeited, spares_slow_keys): (Portion, bool),
+        version: ShardVersion,
+    ) -> PastGeneration {
         let PolicyDef { algorithm, block_for, record_usage, final_after, credits, keep_usage, plans, .. } =
             policy.clone();
         let description = String::new();
         let policy =
             PolicyDef { algorithm, block_for, record_usage, final_after, plans, description, ..policy.basic() };
         let fraction = self.carried_fraction(version).copied().unwrap_or_default();
-        let past = PastGeneration { policy, until: t, forfeited, fraction, keys: 0 };
+        let past = PastGeneration { forfeited, spares_slow_keys, fraction, ..PastGeneration::new(policy, t) };
         // If the policy has no keys, nothing needs migrating, so the generation advances without a past record.
         if self.has_keys() {
             // Only stored keys have totals.

@@ -34,8 +34,12 @@ pub struct KeyStatus {
     pub reset_after: Micros,
     /// The end of the block that is in force.
     pub blocked_until: Option<Stamp>,
-    /// The override that is in force.
+    /// The key's override.
     pub overridden: Option<Arc<Override>>,
+    /// The part of it that [applies](Override::in_force) under the key's plan.
+    pub in_force: Option<Arc<Override>>,
+    /// The end of the key's period, if a change of its plan or anchor has given it one that its calendar lacks.
+    pub period_end: Option<Stamp>,
     /// The key's assignment, if its plan names the policy.
     pub assignment: Option<Assignment>,
     /// Whether the key's override or plan makes it unlimited.
@@ -98,7 +102,9 @@ impl Inspection<'_> {
             effective: algorithm,
             reset_after: status.reset_after,
             blocked_until: state.blocked_until(t),
-            overridden: state.overridden().cloned(),
+            overridden: state.whole_override().cloned(),
+            in_force: state.overridden().cloned(),
+            period_end: state.own_period().and_then(|_| effective.own(&state).next_reset(t)),
             forfeit: self.shard.forfeit_status(resolved.policy_index, effective.fraction(&state, t), t),
         })
     }

@@ -23,7 +23,7 @@ use super::history::PolicyHistory;
 use crate::caps;
 use crate::digest::Hash;
 use crate::ids::{PolicyId, Position};
-use crate::limit::{EffectiveLimit, ForfeitedFraction, State};
+use crate::limit::{EffectiveLimit, ForfeitedFraction, HashedOverride, State};
 use crate::policy::{AlgorithmDef, Assignment, Override, PolicyDef, PolicyDefs, Portion};
 use crate::units::Stamp;
 use crate::version::ShardVersion;
@@ -123,6 +123,15 @@ impl InstalledPolicies {
         let PolicyHistory { past, plans, .. } = &mut self.histories[at];
         past.iter_mut().chain(&mut plans.events).zip(fractions).for_each(|(past, fraction)| past.fraction = *fraction);
         past.len() + plans.events.len() == fractions.len()
+    }
+
+    /// Adds from a snapshot which of a policy's [past events](PolicyHistory::past_events) have spared slow keys. Returns `false`
+    /// if they do not fit.
+    pub(crate) fn restore_sparing_forfeits(&mut self, id: PolicyId, flags: &[bool]) -> bool {
+        let Some(at) = self.find(id) else { return false };
+        let PolicyHistory { past, plans, .. } = &mut self.histories[at];
+        past.iter_mut().chain(&mut plans.events).zip(flags).for_each(|(past, flag)| past.spares_slow_keys = *flag);
+        past.len() + plans.events.len() == flags.len()
     }
 
     /// Adds a policy's plan history from a snapshot taken at `t`. Returns `false` if it does not fit the policy.
@@ -263,9 +272,15 @@ impl InstalledPolicies {
         if self.version.rules().subscriptions {
             limit.track(state, t);
         }
+        let has_end = value.as_ref().is_some_and(|value| value.until.is_some() && value.sets_pace());
+        let count = has_end.then(|| limit.count_to_set_aside(state, t)).flatten();
         let carried = limit.carried(state, t);
+        let value = value.map(|value| HashedOverride::under(&limit, value));
         state.set_override((&limit.base(), self.version), value, t, position, self.void_before(at, member));
         limit.carry(state, carried, t);
+        if let Some(count) = count {
+            limit.set_count_aside(state, count, t);
+        }
     }
 
     /// Returns whether a `state` of `generation` needs no [migration](Self::migrate) at `t`.

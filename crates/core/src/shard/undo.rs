@@ -2,7 +2,7 @@
 
 use super::Shard;
 use super::keys::resets::Reset;
-use super::keys::resolved::ResolvedLimits;
+use super::keys::resolved::{ResolvedLimit, ResolvedLimits};
 use super::keys::states::Loaded;
 use crate::answer::mark::may_have_taken_credits;
 use crate::answer::{Answer, Receipt, Refusal};
@@ -14,6 +14,7 @@ use crate::key::Fingerprint;
 use crate::limit::billing::lots::Moment;
 use crate::limit::{Reservation, State};
 use crate::policy::AlgorithmDef;
+use crate::reasons;
 use crate::table::Key;
 use crate::units::{Cost, Micros, Stamp};
 
@@ -121,12 +122,15 @@ impl Shard {
     }
 
     /// Resets a key, and answers as [`ShardCommand::Clear`] describes.
-    pub(super) fn clear(&mut self, policy: PolicyId, key: Fingerprint, position: Position) -> Result<Answer, Refusal> {
-        let resolved = self.keys.resolve_key(policy, key)?;
-        let effective = self.keys.effective(&resolved);
-        let total = || effective.window_at(&self.keys.stored_state(&resolved, self.stamp()), self.stamp());
-        let cleared = effective.policy.record_usage.then(total).flatten().map_or(0, |window| window.used);
-        let had_state = self.reset(policy, key, position)?;
+    pub(super) fn clear(
+        &mut self,
+        policy: PolicyId,
+        key: Fingerprint,
+        force: bool,
+        position: Position,
+    ) -> Result<Answer, Refusal> {
+        let cleared = self.recorded_units(&self.keys.resolve_key(policy, key)?);
+        let had_state = self.reset(policy, key, force, position)?;
         if cleared == 0 {
             return Ok(Answer::Undone(had_state.into()));
         }
@@ -134,10 +138,33 @@ impl Shard {
         Ok(Answer::Decision(Decision::single(answer, self.policy_version())))
     }
 
+    /// Returns the units of a key's running total, or 0 if its policy records none.
+    fn recorded_units(&self, resolved: &ResolvedLimit) -> u64 {
+        let effective = self.keys.effective(resolved);
+        let total = || effective.window_at(&self.keys.stored_state(resolved, self.stamp()), self.stamp());
+        effective.policy.record_usage.then(total).flatten().map_or(0, |window| window.used)
+    }
+
     /// Discards a key's usage and lifts its block, but keeps its override. Returns whether it had either of the two.
-    pub(super) fn reset(&mut self, policy: PolicyId, key: Fingerprint, position: Position) -> Result<bool, Refusal> {
+    pub(super) fn reset(
+        &mut self,
+        policy: PolicyId,
+        key: Fingerprint,
+        mut force: bool,
+        position: Position,
+    ) -> Result<bool, Refusal> {
         let resolved = self.keys.resolve_key(policy, key)?;
         let key = resolved.key;
+        force |= !self.version().rules().guarded_resets;
+        if crate::planted!(ResetNeedsNoForce) {
+            force = true;
+        }
+        if crate::planted!(TemporaryOverrideUnguardsReset) {
+            force |= self.keys.stored_state(&resolved, self.stamp()).override_end().is_some();
+        }
+        if !force && self.recorded_units(&resolved) > 0 {
+            return Err(Refusal::Invalid(reasons::RESET_NEEDS_FORCE));
+        }
         if !self.keys.has_capacity_for_reset(&resolved) {
             return Err(Refusal::TableFull);
         }

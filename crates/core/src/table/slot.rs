@@ -20,7 +20,8 @@ use super::pages::Slot;
 use crate::digest::{Hash, Part, hash_slot};
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
-use crate::limit::{HeldBucket, State, StateWithMetadata, UsageRecord};
+use crate::limit::{HashedOverride, HeldBucket, State, StateWithMetadata, UsageRecord};
+use crate::policy::OwnPeriod;
 use crate::units::Stamp;
 
 /// The width of the `number` field, which takes the low bits of `head`.
@@ -154,8 +155,18 @@ fn halves(wide: u128) -> (u64, u64) {
 
 #[inline(never)]
 fn annotated_size_and_digest(annotated: &StateWithMetadata) -> (u64, u64) {
-    let StateWithMetadata { usage, overridden, blocked_until, void, refundable_until, record, fraction, due: _ } =
-        annotated;
+    let StateWithMetadata {
+        usage,
+        overridden,
+        blocked_until,
+        void,
+        refundable_until,
+        record,
+        fraction,
+        period,
+        aside,
+        due: _,
+    } = annotated;
     let (kind, number, (low, high)) = words(usage);
     let (override_low, override_high) = halves(overridden.as_ref().map_or(0, |overridden| overridden.hash));
     let void = void.map_or([u64::MAX; 4], |void| {
@@ -163,18 +174,32 @@ fn annotated_size_and_digest(annotated: &StateWithMetadata) -> (u64, u64) {
     });
     let all = [kind, number, low, high, override_low, override_high, blocked_until.0 as u64, refundable_until.0 as u64];
     let fraction = (fraction.ppm > 0).then_some([fraction.ppm.into(), fraction.until.0 as u64]);
-    let aside = record.as_ref().and_then(UsageRecord::aside).map(words);
+    let own_aside = aside.as_deref().map(|state| (state.is_boxed(), words(state)));
+    let aside = record.as_ref().and_then(UsageRecord::aside).map(words).into_iter().chain(own_aside.map(|it| it.1));
     let digest = all
         .into_iter()
         .chain(void)
         .chain(record.iter().map(UsageRecord::digest))
         .chain(fraction.into_iter().flatten())
-        .chain(aside.into_iter().flat_map(|(kind, number, (low, high))| [kind, number, low, high]))
+        .chain(aside.flat_map(|(kind, number, (low, high))| [kind, number, low, high]))
+        .chain(period.iter().flat_map(|period| period_words(period)))
         .fold(Hash::of(Part::Annotations), Hash::word)
         .end();
-    let override_bytes = annotated.value().map_or(0, |value| 224 + value.key.len() + value.reason.len());
-    let record_bytes = record.as_ref().map_or(0, UsageRecord::bytes);
-    (256 + override_bytes as u64 + record_bytes + if usage.is_boxed() { number } else { 0 }, digest as u64)
+    let parts = [
+        overridden.as_ref().map_or(0, HashedOverride::bytes),
+        record.as_ref().map_or(0, UsageRecord::bytes),
+        period.as_ref().map_or(0, |_| 96),
+        own_aside.map_or(0, |(is_boxed, (_, bytes, _))| if is_boxed { bytes } else { 48 }),
+        if usage.is_boxed() { number } else { 0 },
+    ];
+    (256 + parts.iter().sum::<u64>(), digest as u64)
+}
+
+fn period_words(period: &OwnPeriod) -> impl Iterator<Item = u64> {
+    let OwnPeriod { start, since, end, until, expires, anchor, is_keys_anchor } = *period;
+    let anchor =
+        anchor.map_or([0, 4], |it| [it.seconds() as u64, u64::from(it.is_instant()) << 1 | u64::from(is_keys_anchor)]);
+    [start, since, end, until, expires].into_iter().map(|time| time.0 as u64).chain(anchor)
 }
 
 fn held_digest(bucket: &HeldBucket) -> u128 {

@@ -188,7 +188,11 @@ impl Customer {
             }
             43 => {
                 self.has_reset_debt[i] |= self.credits(i).balance < 0;
-                let cleared = self.run(ShardCommand::clear(policy, key)).1.cleared().unwrap_or(0);
+                let cleared = self
+                    .run(ShardCommand::forced_clear(policy, key, self.subject.shard().version()))
+                    .1
+                    .cleared()
+                    .unwrap_or(0);
                 assert_eq!(u128::from(cleared), self.meters[i].reset());
             }
             44 => self.change_plan(),
@@ -205,6 +209,8 @@ impl Customer {
             49 => self.sync(),
             50 if self.random.one_in(3) => self.erase(),
             51 if !self.is_version_7() && self.random.one_in(3) => {
+                // An upgrade has no time of its own.
+                self.run(ShardCommand::Tick);
                 self.subject.upgrade(ShardVersion::NEWEST);
                 self.meters.iter_mut().for_each(|meter| meter.set_version(ShardVersion::NEWEST));
             }
@@ -242,7 +248,7 @@ impl Customer {
         for (meter, policy) in self.meters.iter_mut().zip(&self.policies) {
             if let Some(due) = &due {
                 let due = if self.is_synced { meter.key().synced(due, policy) } else { due.clone() };
-                meter.change_plan(&due);
+                meter.change_plan(&due, &self.policies);
             }
             meter.pass(t.into());
         }
@@ -398,7 +404,9 @@ impl Customer {
         let sync = PlanSync::new(self.random.pick(&plans)).with_anchor(self.random.pick(&anchors));
         let sync = sync.with_next(self.random.one_in(2).then_some(next));
         self.is_synced = true;
-        for change in self.subscriber.changes_of(&sync, Stamp(self.now)) {
+        for change in
+            self.subscriber.changes_of(&sync, Stamp(self.now), self.meters.iter().find_map(|it| it.key().kept_anchor()))
+        {
             assert!(self.subscriber.request(&change, Stamp(self.now), |_| None));
             self.pass(self.now);
         }

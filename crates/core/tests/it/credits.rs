@@ -162,7 +162,7 @@ fn reset_total_returns_credits_until_it_would_be_final() {
     let mut fixture = Fixture::new(PREPAID);
     fixture.operate(add("a", 100));
     let [timely, late] = [15, 20].map(|cost| spend(&mut fixture, cost));
-    fixture.operate(ShardCommand::clear(POLICY, fingerprint(0, 0)));
+    fixture.operate(ShardCommand::forced_clear(POLICY, fingerprint(0, 0), ShardVersion::NEWEST));
     fixture.now = DAY + 60 * MINUTE - 1;
     assert_eq!((fixture.operate(timely), balance(&fixture)), (Answer::Undone(1), Some(90)));
     fixture.now += 1;

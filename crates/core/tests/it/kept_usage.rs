@@ -59,7 +59,7 @@ fn first_keep_usage_under_40_days_warns_of_discarded_totals() {
         policy.keep_usage = days.map(|days| Micros(days * DAY));
         policy
     };
-    let warning = "policy \"p\" sets keep_usage below the 40d that apply without it: older totals are discarded";
+    let warning = "policy \"p\" shortens keep_usage: older totals are discarded";
     let mut old = policy(None);
     assert_eq!(policy(Some(39)).change_warning(&old).as_deref(), Some(warning));
     assert_eq!(policy(Some(40)).change_warning(&old), None);

@@ -27,6 +27,7 @@ mod other_limiters;
 mod overrides;
 mod plans;
 mod policy_files;
+mod provider;
 mod replicas;
 mod requests;
 mod resizes;

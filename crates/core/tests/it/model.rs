@@ -224,7 +224,8 @@ fn syncs_and_erasures_of_several_limits() {
             .with_syncs();
         if seed % 3 == 0 { history.with_escrow() } else { history }
     });
-    let counts = [tally.syncs, tally.stale_syncs, tally.erasures, tally.periods_ended];
+    let counts =
+        [tally.syncs, tally.stale_syncs, tally.erasures, tally.periods_ended, tally.own_periods, tally.suspensions];
     assert!(std::env::var_os("QUORATE_SEED").is_some() || counts.iter().all(|count| *count > 30), "{tally:?}");
 }
 

@@ -263,7 +263,7 @@ fn totals_of_version_4_equal_those_of_the_model() {
                 2 | 3 => {
                     let anchor = Anchor::new(random.up_to(1 << 30) as i64, true).filter(|_| random.one_in(2));
                     let new = (!random.one_in(3)).then(|| Assignment::new(key_text(0), "pro").with_anchor(anchor));
-                    model.assign(new.clone(), &policy, false);
+                    model.change_plan(&ScheduledChange::new(Stamp(fixture.now), new.clone()), &policy, &[], false);
                     fixture.operate(assign(0, new, false));
                 }
                 4 => {

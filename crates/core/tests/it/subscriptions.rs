@@ -77,7 +77,10 @@ fn equivalent_anchor_keeps_a_settlement() {
 fn overrun_after_a_reset_is_listed() {
     let mut fixture = with_policies(BILLED);
     let reservation = reserve(&mut fixture, 50);
-    assert_eq!(fixture.operate(ShardCommand::clear(POLICY, fingerprint(0, 0))).cleared(), Some(50));
+    assert_eq!(
+        fixture.operate(ShardCommand::forced_clear(POLICY, fingerprint(0, 0), ShardVersion::NEWEST)).cleared(),
+        Some(50)
+    );
     fixture.sweep();
     assert_eq!(settle(&mut fixture, reservation, 80), Answer::Undone(1));
     assert_eq!(rows(&fixture), ["0-24 - 30"]);

@@ -55,16 +55,17 @@ fn assignment(plan: &str) -> Assignment {
 }
 
 #[test]
-fn window_ends_exactly_if_the_plan_is_lost_or_the_anchor_moves_its_bounds() {
+fn window_ends_early_only_for_an_anchor_that_is_later_than_its_start() {
     // The key has its anchor at hour 1, and the change is at hour 30, or at the window's end.
     let cases = [
         ("free", Some("pro"), None, 30, "25-49 pro 9"),
         ("free", Some("pro"), anchor(73), 30, "25-49 pro 9"),
-        ("free", Some("free"), anchor(9), 30, "25-30 free 7 closing, 30-33 free 2"),
-        ("free", None, None, 30, "25-30 free 7 closing, 30-48 - 2"),
+        ("free", Some("free"), anchor(9), 30, "25-33 free 9"),
+        ("free", Some("free"), anchor(30), 30, "25-30 free 7 closing, 30-54 free 2"),
+        ("free", None, None, 30, "25-49 free 9"),
         ("max", Some("free"), None, 30, "25-49 free 9"),
-        ("max", Some("max"), anchor(9), 30, "25-30 max 7 closing, 30-33 max 2"),
-        ("max", None, None, 30, "25-30 max 7 closing, 30-48 - 2"),
+        ("max", Some("max"), anchor(28), 30, "25-30 max 7 closing, 30-52 max 2"),
+        ("max", None, None, 30, "25-49 max 9"),
         ("free", Some("pro"), None, 49, "25-49 free 7 closing, 49-73 pro 2"),
         ("free", None, None, 49, "25-49 free 7 closing, 49-72 - 2"),
     ];
@@ -93,9 +94,9 @@ fn window_ends_exactly_if_the_plan_is_lost_or_the_anchor_moves_its_bounds() {
 }
 
 #[test]
-fn first_anchor_ends_only_the_windows_that_it_moves_and_that_the_plan_names() {
+fn first_anchor_ends_only_the_earlier_windows_that_the_plan_names() {
     for (plan, hour, expected) in
-        [("both", 0, [3, 3]), ("both", 24, [3, 10]), ("both", 1, [10, 10]), ("free", 1, [10, 3])]
+        [("both", 0, [3, 3]), ("both", 24, [3, 10]), ("both", 25, [10, 10]), ("free", 25, [10, 3])]
     {
         let mut fixture = with_policies(TEAMS);
         fixture.now = 30 * HOUR;
@@ -259,25 +260,25 @@ fn commands_round_trip_with_every_option() {
 }
 
 #[test]
-fn preview_names_an_override_that_outlasts_a_change_of_plan() {
+fn preview_names_an_override_that_a_change_of_plan_suspends() {
     let then = |plan| on("pro").with_next(NextPlan::new(plan, Stamp(5 * HOUR)));
-    // The override has the limit of `pro`, so it hides nothing before the change.
-    for (state, until, hides_plan, outlasts_plan) in [
-        (on("pro"), None, false, false),
-        (on("free"), None, true, false),
-        (then(Some("free")), None, true, false),
-        (PlanSync::new(None), None, false, true),
-        (then(None), None, false, true),
-        (then(None), Some(5 * HOUR), false, false),
+    for (state, limit, until, hides_plan, is_suspended) in [
+        (on("pro"), 500, None, false, false),
+        (on("free"), 500, None, false, true),
+        (then(Some("free")), 500, None, false, true),
+        (PlanSync::new(None), 500, None, false, true),
+        (then(None), 500, None, false, true),
+        (then(None), 500, Some(5 * HOUR), false, false),
+        (on("free"), 0, None, true, false),
     ] {
         let mut fixture = with_policies(TEAMS);
         sync(&mut fixture, on("pro"));
         let mut value = Override::new(key_text(0));
-        (value.limit, value.until) = (Some(100), until.map(Stamp));
+        (value.limit, value.until) = (Some(limit), until.map(Stamp));
         let (key, value) = (fingerprint(0, 0), value.into());
         decision(fixture.operate(ShardCommand::SetOverride { policy: POLICY, key, value, top_up: false }));
         let preview = fixture.shard.billing().preview(Stamp(fixture.now), &sync_command(0, state.clone())).0.unwrap();
         assert_eq!(preview.overridden == [POLICY], hides_plan, "{state:?}");
-        assert_eq!(preview.overridden_without_plan == [POLICY], outlasts_plan, "{state:?}");
+        assert_eq!(preview.suspended == [POLICY], is_suspended, "{state:?}");
     }
 }

@@ -37,7 +37,7 @@ fn expected(number: usize, now: Stamp) -> Subscription {
     let mut subscription = Subscription::new(key_text(0), assignment(state.plan, state.anchor));
     match state.next.map(|next| assignment(next.plan, next.anchor)) {
         Some(next) if now >= DUE => subscription.assignment = next,
-        Some(next) => subscription.scheduled.insert(ScheduledChange::new(DUE, next)).end_period = true,
+        Some(next) => subscription.scheduled = Some(ScheduledChange::new(DUE, next)),
         None => {}
     }
     subscription

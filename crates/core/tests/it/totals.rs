@@ -8,7 +8,7 @@ use quorate_law::random::Random;
 use quorate_law::subject::{Subject, fingerprint, key_text, plan_command};
 use quorate_law::{Meter, Subscriber, Total};
 
-use crate::fixture::{DAY, MINUTE, POLICY, SECOND, decision};
+use crate::fixture::{DAY, MINUTE, POLICY, SECOND, decision, invalid};
 use crate::plans::check;
 
 const TTL: Micros = Micros(60 * MINUTE);
@@ -101,9 +101,11 @@ impl Billing {
         let text = draw_policy(&mut random, scale);
         let policy = parse(&text);
         let mut subject = Subject::new(&[], 1);
-        subject.upgrade(ShardVersion::V5);
+        let version = if seed.is_multiple_of(3) { ShardVersion::V5 } else { ShardVersion::NEWEST };
+        subject.upgrade(version);
         subject.install(std::slice::from_ref(&policy), Stamp(0));
-        let (meter, subscriber) = (Meter::new(&policy), Subscriber::new(&key_text(0)));
+        let (mut meter, subscriber) = (Meter::new(&policy), Subscriber::new(&key_text(0)));
+        meter.set_version(version);
         let (books, open) = Default::default();
         Billing { random, scale, now: 100 * DAY, policy, subject, meter, subscriber, books, open, trace: vec![text] }
     }
@@ -127,7 +129,14 @@ impl Billing {
             14..=21 => self.correct(coverage),
             22 => self.adjust(),
             23 => {
-                let cleared = self.run(ShardCommand::clear(POLICY, fingerprint(0, 0))).1.cleared().unwrap_or(0);
+                let (key, version) = (fingerprint(0, 0), self.subject.shard().version());
+                let mut answer = self.run(ShardCommand::clear(POLICY, key)).1;
+                assert_eq!(answer == invalid(reasons::RESET_NEEDS_FORCE), self.meter.reset_needs_force());
+                if self.meter.reset_needs_force() {
+                    self.compare(false);
+                    answer = self.run(ShardCommand::forced_clear(POLICY, key, version)).1;
+                }
+                let cleared = answer.cleared().unwrap_or(0);
                 assert_eq!(u128::from(cleared), self.meter.reset());
                 self.books.billed -= cleared as i64;
                 coverage.cleared += u64::from(cleared > 0);
@@ -167,7 +176,10 @@ impl Billing {
     }
 
     fn apply_due_change(&mut self) -> bool {
-        self.subscriber.take_due(Stamp(self.now)).inspect(|due| self.meter.change_plan(due)).is_some()
+        self.subscriber
+            .take_due(Stamp(self.now))
+            .inspect(|due| self.meter.change_plan(due, std::slice::from_ref(&self.policy)))
+            .is_some()
     }
 
     fn check(&mut self) {
@@ -219,7 +231,8 @@ impl Billing {
     }
 
     fn draw_anchor(&mut self) -> Option<Anchor> {
-        Anchor::new(self.random.pick(&[0, 7 * 86_400, 3_601, 200_000]), true)
+        let now = self.now / SECOND;
+        Anchor::new(self.random.pick(&[0, 7 * 86_400, 3_601, 200_000, now - 5_000, now, now + 600, now + 5_000]), true)
     }
 
     fn change_override(&mut self) {
@@ -255,7 +268,11 @@ impl Billing {
             3 | 4 => change.with_at(Stamp(self.now + self.random.spread(2 * self.scale as u64) as i64)),
             _ => change,
         };
-        let is_valid = self.subscriber.request(&change, Stamp(self.now), |_| self.meter.key().period_end());
+        let meant = match self.subject.shard().version().rules().lasting_periods {
+            true => self.subscriber.with_kept_anchor(&change, self.meter.key().kept_anchor()),
+            false => change.clone(),
+        };
+        let is_valid = self.subscriber.request(&meant, Stamp(self.now), |_| self.meter.key().period_end());
         self.apply_due_change();
         assert_eq!(matches!(self.run(plan_command(change).into()).1, Answer::Undone(_)), is_valid);
     }

@@ -33,7 +33,7 @@ pub(super) enum Call {
     GiveUp(Box<(Check, quorate_client::RequestId)>),
     Settle { handle: String, actual: Amounts },
     Adjust { policy: String, key: String, units: i64, window: Option<Duration> },
-    Reset { policy: String, key: String },
+    Reset { policy: String, key: String, force: bool },
     Block { policy: String, key: String, duration: Duration },
     Renew(String),
     Release(String),

@@ -57,3 +57,5 @@ pub(super) const REQUEST_TTL_MS: std::ops::RangeInclusive<u64> = {
     use quorate_core::caps::REQUEST_TTL;
     REQUEST_TTL.start().0 as u64 / 1000..=REQUEST_TTL.end().0 as u64 / 1000
 };
+/// Maximum number of lots in one import. With keys and IDs of a usual length, they fit into [`BODY_BYTES`].
+pub(super) const IMPORTED_LOTS: usize = 500;

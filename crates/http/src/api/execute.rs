@@ -219,8 +219,9 @@ impl Executor {
                 let state = StateView::new(after.limit, after.remaining, after.used, after.reset_after);
                 Ok(stored(&AdjustedView { state, credits: after.credits, given_back: after.given_back }, &limits))
             }
-            Call::Reset { policy, key } => {
-                let ResetOutcome { had_state, cleared, .. } = Box::pin(self.reset(context, &policy, key)).await?;
+            Call::Reset { policy, key, force } => {
+                let ResetOutcome { had_state, cleared, .. } =
+                    Box::pin(self.reset(context, &policy, key, force)).await?;
                 Ok(ok(&ResetView { had_state, cleared }))
             }
             Call::Renew(handle) => {
@@ -245,9 +246,15 @@ impl Executor {
 
     /// Resets a key through a client, whose session makes it happen once despite a failover. The caller's own client
     /// also forgets the key's cached denials and leases.
-    async fn reset(&self, context: &RequestContext, policy: &str, key: String) -> Result<ResetOutcome, Problem> {
+    async fn reset(
+        &self,
+        context: &RequestContext,
+        policy: &str,
+        key: String,
+        force: bool,
+    ) -> Result<ResetOutcome, Problem> {
         if let Some(caller) = self.caller(context).await? {
-            return Ok(caller.client.reset(policy, key).outcome().await?);
+            return Ok(caller.client.reset(policy, key).force(force).outcome().await?);
         }
         let token = context.headers()?.token.as_deref();
         // A bad token must cost no connection.
@@ -256,7 +263,7 @@ impl Executor {
             return Err(Problem::new(Code::Overloaded, "too many resets are in progress; retry shortly"));
         };
         let client = self.cluster.connect(token)?;
-        let outcome = client.reset(policy, key).outcome().await;
+        let outcome = client.reset(policy, key).force(force).outcome().await;
         client.close().await;
         Ok(outcome?)
     }

@@ -17,7 +17,7 @@ pub(super) const KEY: Field = required(
         "The subject of the policy, such as a user: at most 1024 bytes of UTF-8. A {tag} in it selects the shard.",
     ),
 );
-pub(super) const POLICY_AND_KEY: Schema = Schema::object("ResetRequest", &[POLICY, KEY]);
+pub(super) const POLICY_AND_KEY: Schema = Schema::object("KeyRequest", &[POLICY, KEY]);
 
 pub(super) const COST: Field = optional(
     "cost",

@@ -39,6 +39,7 @@ pub(super) static ROUTES: &[Route] = &[
     keys::ERASE,
     keys::FALSE_POSITIVE,
     credits::ADD_CREDITS,
+    credits::IMPORT_CREDITS,
     credits::VOID_CREDITS,
     credits::GET_CREDITS,
     credits::LIST_CREDITS,
@@ -203,13 +204,19 @@ const RESET: Route = Route {
         id: "reset",
         summary: "Lift a key's block and clear its usage",
         description: "Needs a token that was created with --allow-reset, or the operator role. An override stays. \
-                      Idempotency-Key is ignored: a repeat resets the key again.",
+                      Without force, a key with recorded usage gets 409 needs_force. Idempotency-Key is ignored: a repeat resets the key again.",
         example: r#"{"policy": "login", "key": "alice"}"#,
         idempotency_key: IdempotencyKey::Unused,
         success: Success::new("Reset", "The key is reset."),
     },
-    body: POLICY_AND_KEY,
-    decode: |body| policy_and_key(body).map(|(policy, key)| Call::Reset { policy, key }),
+    body: Schema::object(
+        "ResetRequest",
+        &[POLICY, KEY, optional("force", Schema::BOOL.about("Whether to take recorded usage off the invoice too."))],
+    ),
+    decode: |body| {
+        let (policy, key) = policy_and_key(body)?;
+        Ok(Call::Reset { policy, key, force: body.flag("force")? })
+    },
 };
 
 const TAKE_PERMIT: Route = Route {

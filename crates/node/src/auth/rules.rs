@@ -94,6 +94,7 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Plans/UsageList"), USAGE_READERS),
     (Call("/quorate.v1.Plans/UsageGet"), USAGE_READERS),
     (Call("/quorate.v1.Plans/CreditsChange"), KEY_MANAGERS),
+    (Call("/quorate.v1.Plans/CreditsChangeAll"), KEY_MANAGERS),
     (Call("/quorate.v1.Plans/CreditsRecovery"), KEY_MANAGERS),
     (Call("/quorate.v1.Plans/CreditsGet"), USAGE_READERS),
     (Call("/quorate.v1.Plans/CreditsList"), USAGE_READERS),

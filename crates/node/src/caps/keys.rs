@@ -28,7 +28,7 @@ pub(crate) const HOT_KEY_SLICE_BYTES: usize = 96 << 10;
 pub(crate) const HOT_KEY_REPORT_BYTES: usize = 256 << 10;
 /// Memory budget for the copies of long keys whose frames await their answers, in bytes.
 pub(crate) const HOT_KEY_PENDING_BYTES: usize = 16 << 20;
-/// Maximum number of changes of plans or overrides in one log entry. Each rewrites all states of its key.
+/// Maximum number of changes of plans, overrides or credits in one log entry. Each rewrites all states of its key.
 pub(crate) const CHANGES_PER_ENTRY: usize = 100;
 /// Default number of keys in a response of `Keys.Top`.
 pub(crate) const TOP_DEFAULT_KEYS: u32 = 10;
@@ -78,3 +78,5 @@ const _: () = assert!(HOT_KEY_COARSE_SLICE.0 % HOT_KEY_SLICE.0 == 0);
 /// How long health reports a total that was dropped for lack of memory. It outlasts a daily window, so that the advice
 /// stays while the memory is short.
 pub(crate) const DROPPED_TOTALS_ADVICE_TTL: quorate_core::Micros = quorate_core::Micros(2 * 86_400 * 1_000_000);
+/// The number of lots from which an answer about many keys' credits takes no more keys.
+pub(crate) const LOTS_PER_ANSWER: usize = 4_096;

@@ -54,6 +54,11 @@ impl ControlState {
         Some(entry(GAP_END, now_us.max(gap.start), self.name.clone(), detail))
     }
 
+    /// Returns whether a restore may have lost charges.
+    pub(crate) fn has_gaps(&self) -> bool {
+        self.gaps().into_iter().next().is_some()
+    }
+
     /// Marks the totals of `policy` that a gap may have changed: those that were running or closing at some time in it.
     pub(crate) fn mark_incomplete(&self, policy: &str, usage: &mut [WindowUsage]) {
         for gap in self.gaps() {

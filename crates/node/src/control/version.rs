@@ -11,7 +11,7 @@ use super::topology::{MembershipState, NodeInfo};
 use crate::caps;
 
 /// The newest cluster version that this build supports.
-pub const COMMANDS_VERSION: u32 = 8;
+pub const COMMANDS_VERSION: u32 = 9;
 
 /// The oldest cluster version at which a node serves. Nodes raise an older cluster to it by themselves. Each later
 /// version ends the rollback to a release, so only an operator raises it.
@@ -62,6 +62,10 @@ impl Feature {
     pub(super) const AUDIT_SHARES: Feature = Feature { version: 5, name: "shares of the audit log" };
     /// Erasing a key.
     pub(crate) const ERASURE: Feature = Feature { version: 6, name: "erasing a key" };
+    /// Overrides that name their plan.
+    pub(crate) const OVERRIDE_PLANS: Feature = Feature { version: 9, name: "naming the plan of an override" };
+    /// The defaults of `final_after` and `keep_usage` in the policies that were stored without them.
+    pub(crate) const RETENTION: Feature = Feature { version: 9, name: "the defaults for recorded usage" };
     /// The authors, messages and earlier definitions in the history of policy changes.
     pub(crate) const REVISIONS: Feature =
         Feature { version: 3, name: "keeping messages and earlier versions of policies" };

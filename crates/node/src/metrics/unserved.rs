@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn redirects_and_repeats_are_harmless() {
         let reason = |code: ErrorCode, leader, message: &str| {
-            reason_of_error(&v1::Error { code: code.into(), leader, message: message.to_owned(), epoch: 0 })
+            reason_of_error(&v1::Error { code: code.into(), leader, message: message.to_owned(), ..Default::default() })
         };
         assert_eq!([2, 0].map(|leader| reason(ErrorCode::NotLeader, leader, "")), [Reason::Redirect, Reason::NoLeader]);
         let texts = [reasons::KEY_REUSED, reasons::LEASE_OVERRIDDEN, reasons::KEYS_FULL, reasons::NO_CALLER_LIMIT];

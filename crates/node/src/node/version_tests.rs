@@ -13,7 +13,7 @@ use tonic::{Code, Request, Status};
 use super::Node;
 use super::tests::{Machine, Net, until};
 use crate::control::state::tests::genesis;
-use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, Genesis, MembershipState};
+use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, Genesis, MembershipState, PutPolicies};
 use crate::services::{Admin, Cluster as _};
 
 fn machine(number: u64, version: u32) -> Machine {
@@ -64,6 +64,24 @@ async fn new_cluster_starts_at_the_newest_version_that_all_nodes_support() {
     for (supported, expected) in [([9, 9, 9], 9), ([9, 8, 9], 8), ([8, 9, 9], 8)] {
         let (net, machines) = cluster(&supported).await;
         assert_eq!(versions(&net, &machines), [expected; 3], "{supported:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn raise_lists_the_policies_without_retention_and_then_completes_them() {
+    let (net, machines) = ready_cluster().await;
+    let text = "policy = [{ name = 'old', algorithm = 'fixed_window', limit = 5, window = '1s', record_usage = true },
+        { name = 'plain', algorithm = 'fixed_window', limit = 5, window = '1s' }]";
+    let stored = quorate_core::policy::file::parse_file(text, "file").unwrap().defs;
+    let node = leader(&net, &machines);
+    node.propose(ControlCommand::PutPolicies(PutPolicies::new(&stored))).await.unwrap();
+    for (dry_run, seconds) in [(true, [None, None]), (false, [Some(3_600), Some(40 * 86_400)])] {
+        let request = Request::new(v1::ClusterUpgradeRequest { version: 0, dry_run });
+        let response = Admin::new(node.clone()).cluster_upgrade(request).await.unwrap();
+        assert_eq!(response.get_ref().completed_policies, ["old"]);
+        let state = node.state().unwrap();
+        let old = state.policy_defs().iter().find(|policy| policy.name == "old").unwrap();
+        assert_eq!([old.final_after, old.keep_usage].map(|span| span.map(|it| it.0 / 1_000_000)), seconds);
     }
 }
 

@@ -374,7 +374,7 @@ mod tests {
         ingress.set_view(ClusterView { epoch: Epoch(1), ring_secret, table_secret, shards: BTreeSet::from([id]) });
 
         let (mut reset, mut too_many) = (FramePacker::default(), FramePacker::default());
-        reset.reset(0, PolicyId(1), b"alice");
+        reset.reset(0, PolicyId(1), b"alice", false);
         let limit = [LimitRef { policy: PolicyId(1), key: b"bob", cost: Cost::ONE }];
         (0..100).for_each(|place| too_many.check(place, &limit, false, None));
         let head = FrameHead { tag: 7, shard: id, policy_version: version, ..FrameHead::default() };

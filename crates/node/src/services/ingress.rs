@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::{CommandList, Epoch, Fingerprint, Micros, NodeId, PolicyId, RingSecret, ShardId, TableSecret};
+use quorate_core::{Shard, ShardCommand, ShardVersion};
 use quorate_http::unserved::Unserved;
 use quorate_proto::convert::limits::with_recorded_keys;
 use quorate_proto::convert::{UnpackError, unpack_commands, unpack_head};
@@ -285,6 +286,9 @@ impl Ingress {
         let needs_texts = policies.records_usage() || !frame.requests.is_empty();
         let texts = if needs_texts { keys.texts().collect() } else { BTreeMap::new() };
         let mut commands = with_recorded_keys(commands, &texts, &policies);
+        if !frame.operations.is_empty() {
+            drop_needless_force(&mut commands, &handle.sequencer);
+        }
         if !frame.requests.is_empty() {
             let requester = Requester { principal, secret: view.table_secret };
             requester.wrap(&frame.requests, &mut commands, &texts, &policies).map_err(with_epoch)?;
@@ -356,6 +360,16 @@ impl Ingress {
             }
         };
         v1::Error { epoch, ..error }
+    }
+}
+
+/// Takes `force` off the resets for a shard whose version has no such command, and clears a total without it.
+fn drop_needless_force(commands: &mut Commands, sequencer: &Sequencer) {
+    for (_, command) in commands {
+        if let ShardCommand::Clear { policy, key, force: true, .. } = *command {
+            let version = sequencer.reader().read(Shard::version).unwrap_or(ShardVersion::SERVING);
+            *command = ShardCommand::forced_clear(policy, key, version);
+        }
     }
 }
 

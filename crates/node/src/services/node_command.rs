@@ -238,7 +238,7 @@ pub(super) fn reply(
             Some(Reason::HandleExpired) => trailers::HANDLE_EXPIRED,
             Some(Reason::RecordsFull) => trailers::IDEMPOTENCY_FULL,
             Some(Reason::Superseded) => trailers::SUPERSEDED,
-            Some(Reason::PartlyCorrected | Reason::StaleChange) | None => "",
+            Some(Reason::PartlyCorrected | Reason::StaleChange | Reason::NeedsForce) | None => "",
         },
         _ => "",
     };

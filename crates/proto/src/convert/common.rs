@@ -87,6 +87,12 @@ pub fn refusal_to_wire(refusal: &Refusal) -> v1::Error {
         Refusal::Invalid(text) => match refusal.reason() {
             Some(Reason::Moved) => return wire_error(v1::ErrorCode::WrongShard, *text),
             Some(Reason::PartlyCorrected) => return wire_error(v1::ErrorCode::Unknown, *text),
+            Some(Reason::NeedsForce) => {
+                return v1::Error {
+                    reason: crate::trailers::NEEDS_FORCE.to_owned(),
+                    ..wire_error(v1::ErrorCode::Invalid, *text)
+                };
+            }
             _ => v1::ErrorCode::Invalid,
         },
     };

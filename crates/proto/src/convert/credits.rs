@@ -1,8 +1,8 @@
 //! Converts the messages about credits.
 
-use quorate_core::{CreditChange, CreditLot, Credited, Expiry, KeyCredits, Stamp};
+use quorate_core::{Answer, CreditChange, CreditLot, Credited, Expiry, KeyCredits, Stamp};
 
-use super::Malformed;
+use super::{Malformed, refusal_to_wire};
 use crate::v1;
 use crate::v1::credits_change_request::{Action, Expiry as WireExpiry};
 
@@ -38,6 +38,16 @@ impl v1::CreditsChangeRequest {
             Some(WireExpiry::PeriodEnd(true)) => change.expires(Expiry::PeriodEnd),
             _ => change,
         })
+    }
+}
+
+#[doc(hidden)]
+impl From<&Answer> for v1::CreditsResult {
+    fn from(answer: &Answer) -> Self {
+        match answer {
+            Answer::Refused(refusal) => Self { refusal: Some(refusal_to_wire(refusal)), ..Self::default() },
+            answer => Self { credited: answer.credited().map(Into::into), ..Self::default() },
+        }
     }
 }
 

@@ -260,9 +260,11 @@ impl FramePacker {
         self.operation(place, Operation::Settle(settle));
     }
 
-    /// Adds a reset, which discards the key's state under the policy, and reports what that held.
-    pub fn reset(&mut self, place: u32, policy: PolicyId, key: &[u8]) {
-        let reset = v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key), report: true, report_total: true };
+    /// Adds a reset, which discards the key's state under the policy, and reports what that held. Only `force` discards a
+    /// recorded total.
+    pub fn reset(&mut self, place: u32, policy: PolicyId, key: &[u8], force: bool) {
+        let reset =
+            v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key), report: true, report_total: true, force };
         self.operation(place, Operation::Reset(reset));
     }
 

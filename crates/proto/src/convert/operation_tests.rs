@@ -55,6 +55,7 @@ fn mixed() -> v1::Frame {
                 key: b"k".to_vec().into(),
                 report: true,
                 report_total: false,
+                force: false,
             }),
         );
     })

@@ -24,6 +24,7 @@ pub fn override_to_wire(policy: &str, value: &Override) -> v1::KeyOverride {
         until_us: value.until.map(|until| until.0),
         reason: value.reason.clone(),
         lifetime_us: None,
+        plan: value.plan.clone(),
     }
 }
 
@@ -38,6 +39,7 @@ pub fn override_from_wire(wire: &v1::KeyOverride) -> Result<Override, Malformed>
     value.key.clone_from(&wire.key);
     value.until = wire.until_us.map(|us| stamp("until_us", us)).transpose()?;
     value.reason.clone_from(&wire.reason);
+    value.plan.clone_from(&wire.plan);
     Ok(value)
 }
 

@@ -2,8 +2,7 @@
 
 use quorate_core::reasons::Reason;
 use quorate_core::{
-    Assign, AssignPreview, Assignment, ChangeTime, OrderWarning, PolicyDefs, PolicyId, Refusal, Shard, Stamp,
-    Subscription,
+    Assign, AssignPreview, Assignment, OrderWarning, PolicyDefs, PolicyId, Refusal, Shard, Stamp, Subscription,
 };
 
 use super::subscription_to_wire;
@@ -26,7 +25,7 @@ pub fn preview_to_wire(shard: &Shard, now: Stamp, command: &Assign) -> Result<(v
         }
         Ok(preview) => {
             let current = Some(subscription_to_wire(&preview.after));
-            warnings.splice(..0, effect_warnings(shard.policy_defs(), command, &preview));
+            warnings.splice(..0, effect_warnings(shard.policy_defs(), &preview));
             let tag_keys = preview.tag_keys.map(|keys| keys as u32);
             Ok((v1::PlanChangeResult { previous, current, ignored: false, warnings, tag_keys }, !preview.is_redundant))
         }
@@ -45,6 +44,9 @@ fn adds_unused_anchor(policies: &PolicyDefs, command: &Assign, before: &Subscrip
     if command.as_sync().is_some()
         && policies.iter().any(|policy| !policy.plans.is_empty() && policy.algorithm.calendar().is_some())
     {
+        return false;
+    }
+    if command.as_sync().is_none() && command.change().assignment().is_none_or(|new| new.anchor.is_none()) {
         return false;
     }
     let has_calendar = |assignment: &Assignment| {
@@ -73,7 +75,7 @@ fn order_warning(warning: OrderWarning) -> v1::PlanWarning {
     v1::PlanWarning { code: code.to_owned(), policy: String::new(), message }
 }
 
-fn effect_warnings(policies: &PolicyDefs, command: &Assign, preview: &AssignPreview) -> Vec<v1::PlanWarning> {
+fn effect_warnings(policies: &PolicyDefs, preview: &AssignPreview) -> Vec<v1::PlanWarning> {
     let name = |id: PolicyId| policies.get(id).map_or("", |policy| &policy.name);
     let mut warnings = Vec::new();
     let mut warn = |code: &str, policy: &str, message| {
@@ -85,25 +87,12 @@ fn effect_warnings(policies: &PolicyDefs, command: &Assign, preview: &AssignPrev
         );
         warn("overridden", policy, message);
     }
-    for policy in preview.overridden_without_plan.iter().copied().map(name) {
-        let message =
-            format!("the key's override of policy {policy} outlasts its plan, and applies until it ends or is removed");
-        warn("overridden", policy, message);
-    }
-    for &(policy, units) in &preview.moved {
-        let policy = name(policy);
-        let (cause, advice) = match command.change().at {
-            _ if command.as_sync().is_some() => ("", "at the end of the period"),
-            ChangeTime::PeriodEnd => {
-                ("the period had already ended, so the change took effect now, and ", "also with end-period")
-            }
-            _ => ("", "at period-end, or with end-period"),
-        };
+    for policy in preview.suspended.iter().copied().map(name) {
         let message = format!(
-            "{cause}the {units} units recorded under policy {policy} move to the key's new period and plan; to invoice \
-             such units under the old ones, make the change {advice}"
+            "the key's override of policy {policy} belongs to the plan that it leaves, so only its lower numbers \
+             apply under another; set it again if all should"
         );
-        warn("usage_moved", policy, message);
+        warn("override_suspended", policy, message);
     }
     warnings
 }

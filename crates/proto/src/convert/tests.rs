@@ -120,6 +120,7 @@ fn pack_one(packer: &mut FramePacker, place: u32, command: &TestCommand) -> Shar
                     key: key.to_vec().into(),
                     report: false,
                     report_total: false,
+                    force: false,
                 }),
             );
             ShardCommand::Reset { policy: PolicyId(*policy), key: fingerprint(PolicyId(*policy), key) }
@@ -342,7 +343,7 @@ fn malformed_operations_get_specific_errors() {
         (settle(vec![1], 0), "ttl_us[0]: 0 microseconds; expected 1 to 3600000000 (1h)"),
         (settle(vec![1], i64::MAX), "ttl_us[0]: 9223372036854775807 microseconds; expected 1 to 3600000000 (1h)"),
         (
-            O::Reset(v1::Reset { policy: 1, key: long.into(), report: false, report_total: false }),
+            O::Reset(v1::Reset { policy: 1, key: long.into(), report: false, report_total: false, force: false }),
             "key[0]: key of 1025 bytes; expected at most 1024",
         ),
         (O::Reserve(v1::Reserve::default()), "limits[0]: 0 limits; expected 1 to 16"),

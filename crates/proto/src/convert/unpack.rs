@@ -5,7 +5,7 @@
 
 use quorate_core::{
     Charge, Check, CheckKind, Cost, Epoch, Fingerprint, FrameId, Limit, LimitOptions, Micros, PolicyId, PolicyVersion,
-    Position, Sequence, SessionId, ShardCommand, ShardId, Stamp, caps,
+    Position, Sequence, SessionId, ShardCommand, ShardId, ShardVersion, Stamp, caps,
 };
 use smallvec::SmallVec;
 
@@ -272,6 +272,7 @@ fn unpack_operation<E>(
             let policy = PolicyId(reset.policy);
             let key = hash(policy, &reset.key)?;
             match (reset.report, reset.report_total) {
+                _ if reset.force => ShardCommand::forced_clear(policy, key, ShardVersion::NEWEST),
                 (true, true) => ShardCommand::clear(policy, key),
                 (true, false) => ShardCommand::ResetAndCount { policy, key },
                 (false, _) => ShardCommand::Reset { policy, key },

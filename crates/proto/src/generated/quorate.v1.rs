@@ -374,6 +374,9 @@ pub struct Error {
     /// The topology epoch known to the responding node.
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
+    /// With `ERROR_CODE_INVALID`: `needs_force`, or empty. Later releases may add others.
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// The enforcement mode of a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -882,6 +885,10 @@ pub struct Reset {
     /// With `report`: if the reset clears a recorded total, the answer is a decision whose only `limit` is that total.
     #[prost(bool, tag = "4")]
     pub report_total: bool,
+    /// If true, a recorded total is cleared too. Otherwise the reset of a key that has one fails with the reason
+    /// `needs_force`. It implies `report` and `report_total`.
+    #[prost(bool, tag = "5")]
+    pub force: bool,
 }
 /// Opens a session on the shard, which makes retries safe. Answered with `PlaceAnswer.session`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2067,7 +2074,7 @@ pub struct ClusterUpgradeRequest {
     #[prost(bool, tag = "2")]
     pub dry_run: bool,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterUpgradeResponse {
     /// The cluster version before the call.
     #[prost(uint32, tag = "1")]
@@ -2075,6 +2082,9 @@ pub struct ClusterUpgradeResponse {
     /// The cluster version after the call. For a dry run, the version that the call would set.
     #[prost(uint32, tag = "2")]
     pub version: u32,
+    /// The names of the policies that get the default `final_after` or `keep_usage`.
+    #[prost(string, repeated, tag = "3")]
+    pub completed_policies: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeRemoveRequest {
@@ -8151,6 +8161,10 @@ pub struct ResetRequest {
     pub policy: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub key: ::prost::alloc::string::String,
+    /// If true, a recorded total is cleared too. Otherwise the reset of a key that has one fails with ABORTED and the
+    /// reason `needs_force`.
+    #[prost(bool, tag = "3")]
+    pub force: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResetResponse {
@@ -8239,6 +8253,10 @@ pub struct KeyOverride {
     /// In a request, in place of `until_us`: how long the override lasts from now, by the cluster's clock.
     #[prost(int64, optional, tag = "6")]
     pub lifetime_us: ::core::option::Option<i64>,
+    /// The plan that the override belongs to, or empty for none. If absent, that is the key's present plan. Under
+    /// another plan or none, only the numbers that are lower than the key's apply.
+    #[prost(string, optional, tag = "7")]
+    pub plan: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OverrideSetRequest {
@@ -8251,6 +8269,9 @@ pub struct OverrideSetRequest {
     /// If true, only validate the overrides and report what would change.
     #[prost(bool, tag = "3")]
     pub dry_run: bool,
+    /// In place of `overrides`, if one of them names a plan. A node that would ignore the plan finds the request empty.
+    #[prost(message, repeated, tag = "4")]
+    pub overrides_with_plans: ::prost::alloc::vec::Vec<KeyOverride>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OverrideSetResponse {
@@ -8446,6 +8467,12 @@ pub struct KeyReport {
     /// If a check of cost 1 would be denied, its `LimitAnswer.reason`.
     #[prost(string, tag = "17")]
     pub reason: ::prost::alloc::string::String,
+    /// If the key does not have the plan that `key_override` belongs to, the numbers of that which still apply.
+    #[prost(message, optional, tag = "18")]
+    pub override_in_force: ::core::option::Option<OverrideNumbers>,
+    /// The end of the key's period, if a change of its plan or anchor has given it one that its calendar lacks.
+    #[prost(int64, optional, tag = "19")]
+    pub period_end_us: ::core::option::Option<i64>,
 }
 /// A key's membership of a plan.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -11946,6 +11973,7 @@ pub struct PlanChange {
     /// If absent, the assignment is removed.
     #[prost(string, optional, tag = "2")]
     pub plan: ::core::option::Option<::prost::alloc::string::String>,
+    /// If absent, the key keeps its anchor.
     #[prost(message, optional, tag = "3")]
     pub anchor: ::core::option::Option<Anchor>,
     /// If true, the key's running calendar windows end when the change takes effect, unless it changes nothing.
@@ -12057,7 +12085,7 @@ pub struct PlanChangeResult {
 /// An effect of a change that its author may not expect.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlanWarning {
-    /// `overridden`, `usage_moved`, `anchor_unused`, `equal_as_of` or `nothing_scheduled`. Later releases may add others.
+    /// `overridden`, `override_suspended`, `anchor_unused`, `equal_as_of` or `nothing_scheduled`. Later releases may add others.
     #[prost(string, tag = "1")]
     pub code: ::prost::alloc::string::String,
     /// The name of the policy, if the warning concerns one.
@@ -12159,6 +12187,9 @@ pub struct UsageResponse {
     /// The number of windows that this page of a listing leaves out because they are closing.
     #[prost(uint64, tag = "3")]
     pub closing: u64,
+    /// True in a listing if the cluster was restored from a backup, so that any page may have `incomplete` windows.
+    #[prost(bool, tag = "4")]
+    pub restored: bool,
 }
 /// The usage of one key in one window.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -12239,6 +12270,33 @@ pub mod credits_change_request {
         #[prost(bool, tag = "7")]
         PeriodEnd(bool),
     }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreditsChangeAllRequest {
+    /// The name of the policy.
+    #[prost(string, tag = "1")]
+    pub policy: ::prost::alloc::string::String,
+    /// 1 to 1,000 changes. Their own `policy` is ignored.
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<CreditsChangeRequest>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreditsChangeAllResponse {
+    /// In the order of the request.
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<CreditsResult>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreditsResult {
+    /// Absent if the change was refused.
+    #[prost(message, optional, tag = "1")]
+    pub credited: ::core::option::Option<CreditsChangeResponse>,
+    /// The reason for a refusal, such as an ID that has other units.
+    #[prost(message, optional, tag = "2")]
+    pub refusal: ::core::option::Option<Error>,
+    /// After an add: the expiry of the lot, if it has one.
+    #[prost(int64, optional, tag = "3")]
+    pub expires_us: ::core::option::Option<i64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreditsChangeResponse {
@@ -12321,6 +12379,20 @@ pub struct CreditsRecoveryRequest {
     /// If set, the answer says when this key was erased under this policy.
     #[prost(message, optional, tag = "1")]
     pub key: ::core::option::Option<NamedKey>,
+    /// The name of the policy of `keys`.
+    #[prost(string, tag = "2")]
+    pub policy: ::prost::alloc::string::String,
+    /// Up to 1,000 keys whose `wallets` to return.
+    #[prost(string, repeated, tag = "3")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecoveredWallet {
+    #[prost(message, optional, tag = "1")]
+    pub credits: ::core::option::Option<KeyCredits>,
+    /// As in `CreditsRecoveryResponse`.
+    #[prost(int64, optional, tag = "2")]
+    pub erased_at_us: ::core::option::Option<i64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreditsRecoveryResponse {
@@ -12336,6 +12408,9 @@ pub struct CreditsRecoveryResponse {
     /// The key's last erasure. The cluster remembers its latest 1,000 erasures, for 40 days.
     #[prost(int64, optional, tag = "4")]
     pub erased_at_us: ::core::option::Option<i64>,
+    /// Those of the first of the request's `keys`: at least one, and as many as fit.
+    #[prost(message, repeated, tag = "5")]
+    pub wallets: ::prost::alloc::vec::Vec<RecoveredWallet>,
 }
 /// The time whose changes a restore has lost.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -12725,6 +12800,31 @@ pub mod plans_client {
                 .insert(GrpcMethod::new("quorate.v1.Plans", "CreditsChange"));
             self.inner.unary(req, path, codec).await
         }
+        /// Like `CreditsChange`, for many lots. Those of one key take effect in order. After an error, some may be changed.
+        pub async fn credits_change_all(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreditsChangeAllRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreditsChangeAllResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::CountingCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/quorate.v1.Plans/CreditsChangeAll",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("quorate.v1.Plans", "CreditsChangeAll"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns one key's balance and lots.
         pub async fn credits_get(
             &mut self,
@@ -12912,6 +13012,14 @@ pub mod plans_server {
             request: tonic::Request<super::CreditsChangeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::CreditsChangeResponse>,
+            tonic::Status,
+        >;
+        /// Like `CreditsChange`, for many lots. Those of one key take effect in order. After an error, some may be changed.
+        async fn credits_change_all(
+            &self,
+            request: tonic::Request<super::CreditsChangeAllRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreditsChangeAllResponse>,
             tonic::Status,
         >;
         /// Returns one key's balance and lots.
@@ -13464,6 +13572,51 @@ pub mod plans_server {
                     };
                     Box::pin(fut)
                 }
+                "/quorate.v1.Plans/CreditsChangeAll" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreditsChangeAllSvc<T: Plans>(pub Arc<T>);
+                    impl<
+                        T: Plans,
+                    > tonic::server::UnaryService<super::CreditsChangeAllRequest>
+                    for CreditsChangeAllSvc<T> {
+                        type Response = super::CreditsChangeAllResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CreditsChangeAllRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Plans>::credits_change_all(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreditsChangeAllSvc(inner);
+                        let codec = crate::codec::CountingCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/quorate.v1.Plans/CreditsGet" => {
                     #[allow(non_camel_case_types)]
                     struct CreditsGetSvc<T: Plans>(pub Arc<T>);
@@ -13704,7 +13857,7 @@ pub struct KeysCall {
     /// With `members`, `usage`, `balances` and `export`, the position in the shard. If empty: the start.
     #[prost(bytes = "bytes", tag = "20")]
     pub cursor: ::prost::bytes::Bytes,
-    /// With `assign`, `change`, `sync_plan`, `overrides`, `credit`, `unblock` and `erase`, the same for all attempts of one call.
+    /// With `assign`, `change`, `sync_plan`, `overrides`, `credit`, `credit_all`, `unblock` and `erase`, the same for all attempts of one call.
     #[prost(bytes = "bytes", tag = "23")]
     pub change_id: ::prost::bytes::Bytes,
     /// True if another attempt with that ID may still arrive.
@@ -13712,7 +13865,7 @@ pub struct KeysCall {
     pub is_resend: bool,
     #[prost(
         oneof = "keys_call::Call",
-        tags = "4, 5, 6, 7, 8, 9, 11, 13, 14, 15, 16, 17, 18, 21, 22, 30, 31, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49"
+        tags = "4, 5, 6, 7, 8, 9, 11, 13, 14, 15, 16, 17, 18, 21, 22, 30, 31, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51"
     )]
     pub call: ::core::option::Option<keys_call::Call>,
 }
@@ -13801,6 +13954,12 @@ pub mod keys_call {
         /// Returns `books`.
         #[prost(message, tag = "49")]
         Export(super::CreditsExportRequest),
+        /// Returns `credit_results`. The refusal of a key that a split has moved has the code `WRONG_SHARD`.
+        #[prost(message, tag = "50")]
+        CreditAll(super::CreditsChangeAllRequest),
+        /// Returns `wallets`.
+        #[prost(message, tag = "51")]
+        Wallets(super::CreditsRecoveryRequest),
     }
 }
 /// The response to `KIND_KEYS`.
@@ -13890,6 +14049,18 @@ pub struct KeysReply {
     pub lot_expires_us: ::core::option::Option<i64>,
     #[prost(message, repeated, tag = "47")]
     pub books: ::prost::alloc::vec::Vec<KeyBooks>,
+    #[prost(message, repeated, tag = "48")]
+    pub credit_results: ::prost::alloc::vec::Vec<CreditsResult>,
+    #[prost(message, repeated, tag = "49")]
+    pub wallets: ::prost::alloc::vec::Vec<WalletOutcome>,
+}
+/// The credits of one key. Both fields are absent if the reply has no room for them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WalletOutcome {
+    #[prost(message, optional, tag = "1")]
+    pub credits: ::core::option::Option<KeyCredits>,
+    #[prost(message, optional, tag = "2")]
+    pub error: ::core::option::Option<Error>,
 }
 /// One shard's knowledge of the correction of a grant.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

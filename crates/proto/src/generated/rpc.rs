@@ -92,6 +92,7 @@ pub mod plans {
     pub const USAGE_LIST: super::Method<crate::v1::UsageListRequest, crate::v1::UsageResponse> = super::Method::new("/quorate.v1.Plans/UsageList");
     pub const USAGE_GET: super::Method<crate::v1::NamedKey, crate::v1::UsageResponse> = super::Method::new("/quorate.v1.Plans/UsageGet");
     pub const CREDITS_CHANGE: super::Method<crate::v1::CreditsChangeRequest, crate::v1::CreditsChangeResponse> = super::Method::new("/quorate.v1.Plans/CreditsChange");
+    pub const CREDITS_CHANGE_ALL: super::Method<crate::v1::CreditsChangeAllRequest, crate::v1::CreditsChangeAllResponse> = super::Method::new("/quorate.v1.Plans/CreditsChangeAll");
     pub const CREDITS_GET: super::Method<crate::v1::NamedKey, crate::v1::KeyCredits> = super::Method::new("/quorate.v1.Plans/CreditsGet");
     pub const CREDITS_LIST: super::Method<crate::v1::CreditsListRequest, crate::v1::CreditsListResponse> = super::Method::new("/quorate.v1.Plans/CreditsList");
     pub const CREDITS_EXPORT: super::Method<crate::v1::CreditsExportRequest, crate::v1::CreditsExportResponse> = super::Method::new("/quorate.v1.Plans/CreditsExport");

@@ -89,6 +89,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
             ("subscriptions", quorate_law::billing_log().0),
             ("credits", quorate_law::credits_log().0),
             ("lots", quorate_law::lots_log().0),
+            ("periods", quorate_law::periods_log().0),
         ])
         .chain(super::records::logs().map(|(name, log)| (name, log.entries)))
         .map(|(name, log)| (name, joined(log.iter().map(encoded))))

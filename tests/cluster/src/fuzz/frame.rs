@@ -73,6 +73,7 @@ impl Texts {
                         key: text(*key).to_vec().into(),
                         report: false,
                         report_total: false,
+                        force: false,
                     }),
                 ),
                 ShardCommand::OpenSession => packer.open_session(*place),
@@ -97,9 +98,10 @@ impl Texts {
                         key: text(*key).to_vec().into(),
                         report: true,
                         report_total: false,
+                        force: false,
                     }),
                 ),
-                ShardCommand::Clear { policy, key, .. } => packer.reset(*place, *policy, text(*key)),
+                ShardCommand::Clear { policy, key, force, .. } => packer.reset(*place, *policy, text(*key), *force),
                 ShardCommand::GeneralCheck { check, kind, options, .. } => {
                     let limits: Vec<_> = check.limits.iter().map(limit).collect();
                     match *kind {
@@ -210,10 +212,11 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
             key: b"alice".to_vec().into(),
             report: true,
             report_total: false,
+            force: false,
         }),
     );
     let mut clear = FramePacker::default();
-    clear.reset(0, PolicyId(1), b"alice");
+    clear.reset(0, PolicyId(1), b"alice", true);
     let mut floors = FramePacker::default();
     let floor = LimitOptions { floor: Floor::from_parts(8, 300_000), ..LimitOptions::default() };
     floors.check(0, &alice, false, None);

@@ -142,6 +142,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("lots", written(&quorate_law::lots_log().1)),
         ("lowered", written(&quorate_law::lowered_log().1)),
         ("anchors", written(&quorate_law::anchors_log().1)),
+        ("periods", written(&quorate_law::periods_log().1)),
     ];
     let records = super::records::logs().map(|(name, log)| (name, written(&log.shard)));
     first.into_iter().chain(third.map(|(name, shard)| (name, written(&shard)))).chain(later).chain(records).collect()

@@ -154,7 +154,7 @@ async fn exports_account_for_every_purchase_across_periods_a_split_and_killed_le
     assert_eq!(sums(&cluster, "credits ls quota --lots", ["units"])["c44"], [0]);
     tool(&cluster, "credits add quota c44 100 --id pack-1");
     tool(&cluster, "adjust quota c44 17");
-    tool(&cluster, "reset quota c44");
+    tool(&cluster, "reset quota c44 --yes");
     books[44].bought += 100;
     keep_export(&cluster, directory.path(), &mut files);
     files.reverse();

@@ -104,7 +104,7 @@ async fn assert_balances_are_listed(admin: &Admin, nodes: &Nodes) {
 async fn assert_balances_are_protected(admin: &Admin, nodes: &Nodes, defs: &[PolicyDef]) {
     let numbers = v1::OverrideNumbers { window_us: Some(3_600_000_000), ..Default::default() };
     let overrides = vec![override_of("wallet", "acme", numbers)];
-    let request = v1::OverrideSetRequest { overrides, top_up: false, dry_run: true };
+    let request = v1::OverrideSetRequest::of(overrides, false, true);
     let status = nodes.keys().override_set(request).await.expect_err("the window must stay");
     assert!(status.message().contains("an override cannot set a window"), "{status}");
 

@@ -9,6 +9,7 @@ use crate::reader::Reader;
 const COMMANDS: &str = "check,peek,reserve,settle,refund,permit,adjust,explain,block,unblock,false-positive,reset,\
     override set,override ls,override rm,erase,keys top,top,policy validate,policy diff,policy apply,policy ls,\
     policy get,policy log,policy rollback,plan sync,plan assign,plan import,plan members,usage ls,usage get,credits add,\
+    credits import,\
     credits void,credits get,credits export,credits reconcile,cluster status,cluster health,node info,snapshot save,\
     snapshot inspect,cert init,cert node,cert client,token create,token revoke,audit,bench,debug bundle,context set,\
     context use";
@@ -54,6 +55,7 @@ async fn examples_in_the_help_succeed() {
     reader.write("recipes.toml", RECIPES);
     reader.write("policies.toml", &yearly("example", 1));
     reader.write("customers.csv", "key,plan\ninitech,pro\n");
+    reader.write("lots.csv", "key,id,units\ninitech,gift-1,100\n");
     reader.write("export.sh", "#!/bin/sh\n");
     let applied = reader.run("chmod +x export.sh && quorate policy apply recipes.toml");
     assert_eq!(applied.code, 0, "{applied:?}");

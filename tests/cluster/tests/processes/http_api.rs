@@ -449,10 +449,7 @@ async fn billing_token_manages_only_its_own_plans_overrides_and_usage() {
     }
     let (_, refusal) = billing.post("check", &acme).await;
     assert!(refusal.to_string().contains("a check needs the role client, operator or admin"), "{refusal}");
-    let removed = billing.ok("plans/unassign", &json!({ "key": "acme" })).await;
-    let message = removed["warnings"][0]["message"].as_str().filter(|text| text.contains("the 1300 units"));
-    let moved = json!({ "code": "usage_moved", "policy": "api", "message": message });
-    assert_eq!(removed, json!({ "previous": pro, "warnings": [moved] }));
+    assert_eq!(billing.ok("plans/unassign", &json!({ "key": "acme" })).await, json!({ "previous": pro }));
     let entry = until("the change is audited", || async {
         admin.audit(AuditQuery::default()).await.ok()?.into_iter().find(|entry| entry.action == "plan.unassign")
     })

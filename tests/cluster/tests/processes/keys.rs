@@ -89,7 +89,7 @@ impl Nodes {
     }
 
     pub(crate) async fn set(&self, overrides: Vec<v1::KeyOverride>) -> Result<Vec<v1::OverrideChange>, Status> {
-        let request = v1::OverrideSetRequest { overrides, top_up: true, dry_run: false };
+        let request = v1::OverrideSetRequest::of(overrides, true, false);
         Ok(self.keys().override_set(request).await?.into_inner().changes)
     }
 
@@ -99,7 +99,7 @@ impl Nodes {
     }
 
     pub(crate) async fn reset(&self, policy: &str, key: &str) -> Option<bool> {
-        let request = v1::ResetRequest { policy: policy.into(), key: key.into() };
+        let request = v1::ResetRequest { policy: policy.into(), key: key.into(), force: false };
         self.keys().reset(request).await.expect("the key is reset").into_inner().had_state
     }
 

@@ -155,7 +155,7 @@ fn overrides_and_adjusts(operator: &Operator) {
     assert_eq!(operator.json("check plan acme --caller-limit 500")["limits"][0]["remaining"], 499);
     operator.run(0, "override set plan acme --limit 0 --for 1h");
     operator.says(0, "explain acme", &["because the limit is 0; its override ends in"]);
-    operator.says(0, "override set plan acme --window 1h", &["usage so far is forgotten sooner"]);
+    operator.says(0, "override set plan acme --window 1h", &["window 1h until it is removed"]);
     operator.run(0, "override rm plan acme");
     operator.says(1, "check api acme --caller-limit 500", &["caller_limit"]);
 }

@@ -68,7 +68,7 @@ async fn node_reports_decisions_per_policy() {
         "quorate_decisions_total{policy=\"yearly\",outcome=\"allowed\"} 1",
         "quorate_decisions_total{policy=\"yearly\",outcome=\"denied\"} 2",
         "quorate_decisions_total{policy=\"short-lived\",outcome=\"allowed\"} 1",
-        "quorate_cluster_version 8",
+        "quorate_cluster_version 9",
         "quorate_control_is_leader 1",
         "quorate_shard_is_leader{shard=\"1\"} 1",
         "quorate_shard_is_leader{shard=\"2\"} 1",
@@ -102,7 +102,7 @@ async fn full_node_serves_its_customers_and_reports_the_totals_that_it_dropped()
     cluster.restart_with_flags(0, &["--memory-state-bytes=1MiB".to_owned()]);
     let admin = init_cluster(cluster.endpoints(), Some(1)).await;
     let policy = "[[policy]]\nname = 'p'\nalgorithm = 'fixed_window'\nlimit = 1000\nwindow = '100ms'\n";
-    apply(&admin, &format!("{policy}record_usage = true\nkeep_usage = '40d'")).await;
+    apply(&admin, &format!("{policy}record_usage = true\nfinal_after = '0s'\nkeep_usage = '40d'")).await;
     let none = "quorate_shard_dropped_totals_total{shard=\"1\"} 0";
     wait_for_metric(address, none).await;
     let client = Client::builder().endpoints(cluster.endpoints()).deadline(Duration::from_secs(60));

@@ -76,8 +76,10 @@ async fn export(admin: &Admin) -> Totals {
 async fn exported_totals_equal_the_grants_across_kills_a_split_and_a_restore() {
     let mut cluster = Cluster::start(3);
     let admin = cluster.init(Some(FEW_SHARDS)).await;
-    apply(&admin, PLANS).await;
-    let anchor = Anchor::new(SystemClock.wall().0 / 1_000_000 + 8, true).expect("the time is in range");
+    apply(&admin, &PLANS.replace("record_usage = true", "record_usage = true\nfinal_after = '0s'")).await;
+    // Four years later, which is in 8 s, a period starts.
+    let anchor =
+        Anchor::new(SystemClock.wall().0 / 1_000_000 + 8 - 1_461 * 86_400, true).expect("the time is in range");
     let calendar = Calendar::new(Period::Month { starts_on: 1 }, "UTC").expect("UTC exists").anchored(anchor);
     let assignment =
         |number| Assignment::new(format!("key-{number}"), ["pro", "max"][number % 2]).with_anchor(Some(anchor));
@@ -191,19 +193,27 @@ async fn command_line_imports_lists_and_protects_plans() {
 
     ok(&["plan", "assign", "c2", "pro", "--anchor", "2026-03-15"]);
     let imported = with_file(&["plan", "import"], "key,plan\nc2,pro\n");
-    assert_eq!(imported.stderr, "quorate: warning: the key \"c2\" has lost its anchor 2026-03-15T00:00:00\n");
+    assert_eq!((&*imported.stdout, &*imported.stderr), ("0 added, 0 changed, 1 unchanged\n", ""));
+    assert!(ok(&["explain", "c2"]).stdout.contains("anchor 2026-03-15T00:00:00"));
+
+    let contract = "[[override]]\npolicy = 'monthly'\nkey = 'new'\nlimit = 900\nplan = 'pro'";
+    assert_eq!(with_file(&["policy", "apply"], contract).code, 0);
+    for (change, limit) in [("--none", 5), ("pro", 900), ("--none", 5)] {
+        ok(&["plan", "sync", "new", change]);
+        assert_eq!(ok(&["peek", "monthly", "new", "-o", "json"]).json()["limit"], limit, "{change}");
+    }
+    assert!(ok(&["explain", "new"]).stdout.contains("suspended, because the key's plan has changed"));
     ok(&["plan", "unassign", "c1"]);
     assert_eq!(quorate(&cluster, &["plan", "unassign", "c1"]).code, 6);
 }
 
-/// A cluster of one node with [`PLANS`], whose windows are closing for an hour.
+/// A cluster of one node with [`PLANS`].
 struct Shop(Cluster);
 
 impl Shop {
     async fn start() -> Shop {
         let cluster = Cluster::start(1);
-        let plans = PLANS.replace("record_usage = true", "record_usage = true\nfinal_after = '1h'");
-        apply(&cluster.init(Some(FEW_SHARDS)).await, &plans).await;
+        apply(&cluster.init(Some(FEW_SHARDS)).await, PLANS).await;
         Shop(cluster)
     }
 
@@ -248,14 +258,15 @@ async fn command_line_follows_a_subscription() {
 
     shop.says("plan unassign a --at period-end", "(unchanged)\nscheduled: no plan from 2");
     shop.says(&format!("plan assign a max --anchor {anchor}"), "kept the scheduled change: no plan from");
-    shop.says("plan assign a pro --at 4000000000", "will lose its anchor");
+    shop.says("plan assign a pro --at 4000000000", "scheduled: plan pro, anchor 20");
     for command in ["plan members", "explain a"] {
-        shop.says(command, "plan pro, from 2096-10-02T07:06:40Z");
+        shop.says(command, "Z, from 2096-10-02T07:06:40Z");
     }
     shop.says("plan ls -o json", r#""scheduled_keys":1"#);
     shop.says("plan unschedule a", "dropped the scheduled change: plan pro");
     shop.run("check monthly a --cost 7", 0);
-    shop.says("reset monthly a -o json", r#""cleared":7"#);
+    assert!(shop.run("reset monthly a", 7).contains("`quorate adjust`"));
+    shop.says("reset monthly a --yes -o json", r#""cleared":7"#);
     shop.says("plan assign b pro --anchor 2026-03-01T00:00:00+01:00[Europe/Copenhagen]", "zone Europe/Copenhagen");
 
     for (key, flag, expected) in [("c", "", "the period had already ended"), ("d", "--end-period", "ended the running")]
@@ -326,4 +337,22 @@ async fn plain_grpc_calls_assign_and_unassign_a_key() {
     let request = v1::PlanUnassignRequest { keys: vec!["acme".into()] };
     let unassigned = plans.unassign(request).await.expect("the key is unassigned").into_inner();
     assert_eq!(unassigned.changes, [v1::AssignmentChange { previous: Some(assignment) }]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credits_are_imported_once_and_only_from_a_valid_file() {
+    let cluster = Cluster::start(1);
+    apply(&cluster.init(Some(FEW_SHARDS)).await, &PLANS.replace("limit = 5", "limit = 5\ncredits = true")).await;
+    let (shop, file) = (Shop(cluster), tempfile::NamedTempFile::new().expect("a temporary file"));
+    let import = |rows: &str, code| {
+        fs::write(file.path(), format!("\u{feff}Key;ID;Units\r\n{rows}")).expect("a file can be written");
+        shop.run(&format!("credits import monthly {}", file.path().display()), code)
+    };
+    let rows: String = (0..2_500).map(|number| format!("c{number};gift;3\r\n")).collect();
+    assert!(import(&format!("{rows}late;gift;many"), 1).contains(":2502: "));
+    assert_eq!(import(&rows, 0), "lots added: 2,500, with 7,500 units; already known: 0; refused: 0\n");
+    let refused = import("c1;gift;3\nc2;gift;4\nc2;order;10", 1);
+    assert!(refused.starts_with("lots added: 1, with 10 units; already known: 1; refused: 1\n"), "{refused}");
+    assert!(refused.contains(":3: ") && refused.contains("other units"), "{refused}");
+    shop.says("credits get monthly c2", "balance 13");
 }

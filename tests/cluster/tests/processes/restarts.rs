@@ -58,10 +58,10 @@ async fn stopping_all_nodes_at_once_logs_no_error() {
 #[tokio::test]
 async fn version_flag_and_log_show_the_supported_cluster_version() {
     let shown = run("quorated", ["--version"]).stdout;
-    assert_eq!(shown, concat!("quorated ", env!("CARGO_PKG_VERSION"), "\nsupports cluster versions up to 8\n"));
+    assert_eq!(shown, concat!("quorated ", env!("CARGO_PKG_VERSION"), "\nsupports cluster versions up to 9\n"));
     let cluster = Cluster::start(1);
     let starting =
         || async { cluster.log(0).lines().find(|line| line.contains("starting listen=")).map(str::to_owned) };
     let line = until("the node logs its start", starting).await;
-    assert!(line.ends_with(" supported_cluster_version=8"), "{line}");
+    assert!(line.ends_with(" supported_cluster_version=9"), "{line}");
 }

@@ -89,7 +89,7 @@ plan free
 7
 $ quorate erase globex --yes --dry-run -o json
 {"key":"globex","dry_run":true,"plan":"free",…{"policy":"monthly","state":true,"overridden":false,"totals":1,"used":5,"lots":0,"balance":0}],…
-$ quorate plan assign globex pro --at 2099-01-01 --as-of 2026-03-20T10:00:00Z
+$ quorate plan assign globex pro --at 2099-01-01T00:00:00Z --as-of 2026-03-20T10:00:00Z
 globex: plan free (unchanged)
 scheduled: plan pro, from 2099-01-01T00:00:00Z
 $ quorate plan unschedule globex --as-of 2026-03-20T10:00:00Z

@@ -31,6 +31,7 @@ const ROLLBACKS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixture
 const HOLDERS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/holders.tar.gz");
 const LOWERED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/lowered.tar.gz");
 const ANCHORS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/anchors.tar.gz");
+const PERIODS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/periods.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 const DAY_US: i64 = 86_400_000_000;
 
@@ -808,4 +809,26 @@ fn snapshot_in_the_anchors_fixture_keeps_the_refund_of_the_key_with_the_anchor_o
 #[ignore = "writes tests/fixtures/anchors.tar.gz"]
 fn write_anchors_fixture() {
     write(ANCHORS_FIXTURE, &quorate_law::anchors_log().0);
+}
+
+#[test]
+fn snapshot_in_the_periods_fixture_keeps_periods_covering_plans_and_spared_keys() {
+    let (_, restored) = verified(PERIODS_FIXTURE);
+    let t = Stamp(restored.stamp().0 + 60_000_000);
+    let status = |policy: usize, key| {
+        let status = restored.inspect().key_status(t, PolicyId(policy as u32 + 1), subject::fingerprint(policy, key));
+        status.map(|it| (it.limit, it.used)).expect("the policy exists")
+    };
+    let expected = [(10, 50), (100, 0), (10, 7), (10, 2), (10, 1)].map(|(limit, used)| (limit, Some(used)));
+    assert_eq!([status(0, 0), status(0, 1), status(1, 1), status(2, 0), status(2, 1)], expected);
+    let rows =
+        restored.billing().key_usage(t, PolicyId(1), subject::fingerprint(0, 0), b"").expect("the policy exists");
+    let rows = Vec::from_iter(rows.iter().map(|row| (row.start.0, row.end.0, row.plan.as_deref())));
+    assert_eq!(rows, [(DAY_US * 25 / 24, DAY_US * 49 / 24, Some("pro"))]);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/periods.tar.gz"]
+fn write_periods_fixture() {
+    write(PERIODS_FIXTURE, &quorate_law::periods_log().0);
 }

@@ -114,7 +114,7 @@ impl History {
             let (granted, delay) =
                 (model.grants(model.with_floor(cost.get(), extras.floor), late), model.delay(cost.get()));
             tally.floor_denials += u64::from(!granted && model.grants(cost.get(), late));
-            let mode = model.mode(self.policies[*policy].mode);
+            let mode = model.mode_for(self.policies[*policy].mode, cost.get());
             enforced &= granted || mode != Mode::Enforce;
             verdicts.push((granted, delay, mode));
         }

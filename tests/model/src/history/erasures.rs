@@ -29,7 +29,7 @@ impl History {
             assert!(self.has_escrow || held.is_some_and(|it| it.state) == model.has_state(), "{erased:?}");
 
             // Only a stored key leaves a tombstone. Like a reset, that may not outlast a charge from a larger bucket.
-            model.assign(None, &self.policies[policy], false);
+            model.assign_in(None, None, &self.policies[policy], false);
             let is_stored = model.overridden().is_some() || (model.has_state() && unused.is_new());
             let is_bucket = self.kinds[policy] == Kind::TokenBucket;
             self.open.retain(|open| {

@@ -51,7 +51,7 @@ impl History {
     /// Opens the escrow, of random policies if the version allows that, and forfeits it. Sometimes upgrades or restarts
     /// the shard in between.
     fn forfeit(&mut self, tally: &mut Tally) {
-        let is_per_key = self.version.rules().shares;
+        let (is_per_key, spares_slow_keys) = (self.version.rules().shares, self.version.rules().spared_slow_keys);
         let named: Option<Vec<PolicyId>> = (is_per_key && !self.random.one_in(4))
             .then(|| self.policies.iter().map(|policy| policy.id).filter(|_| !self.random.one_in(4)).collect());
         self.trace.push(format!("{} open and forfeit {named:?}", self.now));
@@ -68,8 +68,12 @@ impl History {
         for at in 0..self.policies.len() {
             let (id, mode) = (self.policies[at].id, self.policies[at].mode);
             let size = self.policies[at].escrow.filter(|_| mode != Mode::Disabled);
-            let escrow =
-                size.map(|size| Escrow { size, is_per_key, has_caller_limits: self.policies[at].caller_limit });
+            let escrow = size.map(|size| Escrow {
+                size,
+                is_per_key,
+                has_caller_limits: self.policies[at].caller_limit,
+                spares_slow_keys,
+            });
             let is_open = named.as_ref().is_none_or(|named| named.contains(&id));
             tally.spared += u64::from(escrow.is_some() && !is_open);
             tally.forfeited_fractions += u64::from(is_open && escrow.is_some_and(|escrow| escrow.has_caller_limits));

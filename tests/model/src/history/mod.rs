@@ -96,6 +96,10 @@ pub struct Tally {
     pub scheduled_changes: u64,
     /// Windows with usage that a change of plan ended.
     pub periods_ended: u64,
+    /// Changes of plans that left a key with windows of its own.
+    pub own_periods: u64,
+    /// Changes of plans after which only a part of an override applied.
+    pub suspensions: u64,
     /// Limits that only their floor denied.
     pub floor_denials: u64,
     /// Fixed parts of reservations that were charged.

@@ -104,7 +104,7 @@ impl History {
 
     /// The semantics do not cover an override that a change of its policy or plan takes out of bounds.
     pub(super) fn remove_override_unless_valid(&mut self, policy: usize, key: usize) {
-        if self.keys[policy][key].overridden().is_some_and(|value| !self.is_in_bounds(policy, key, value)) {
+        if self.keys[policy][key].whole_override().is_some_and(|value| !self.is_in_bounds(policy, key, value)) {
             self.remove_override(policy, key);
         }
     }
@@ -116,7 +116,10 @@ impl History {
         key: usize,
         assignment: Option<&Assignment>,
     ) {
-        if self.keys[policy][key].overridden().is_some_and(|value| !self.is_in_bounds_with(policy, assignment, value)) {
+        if self.keys[policy][key]
+            .whole_override()
+            .is_some_and(|value| !self.is_in_bounds_with(policy, assignment, value))
+        {
             self.remove_override(policy, key);
         }
     }
@@ -181,7 +184,9 @@ impl History {
             assert_refused(&answer, reasons::NO_CALLER_LIMIT);
         }
         let model = &self.keys[policy][key];
-        if (model.overridden().is_some() || model.assignment().is_some()) && self.kinds[policy] != Kind::LeakyBucket {
+        if (model.overridden().is_some() || model.assignment().is_some() || model.has_own_period())
+            && self.kinds[policy] != Kind::LeakyBucket
+        {
             assert_refused(&self.operate(ShardCommand::lease(check, Micros(1_000))), reasons::LEASE_OVERRIDDEN);
         }
     }
@@ -199,7 +204,8 @@ impl History {
     /// Compares what `explain` would show of a key with the model. This also observes keys that no check reports.
     pub(super) fn compare_explanation(&mut self, policy: usize, key: usize) {
         let (status, model) = (self.subject.status(&self.policies, self.t(), policy, key), &self.keys[policy][key]);
-        assert_eq!(status.overridden.as_deref(), model.overridden(), "the override differs from the model");
+        assert_eq!(status.overridden.as_deref(), model.whole_override(), "the override differs from the model");
+        assert_eq!(status.in_force.as_deref(), model.overridden(), "the override in force differs from the model");
         assert_eq!(status.assignment.as_ref(), model.assignment(), "the assignment differs from the model");
         // A block ends at the latest time that a shard can represent.
         let blocked_until = model.blocked_until().map(|until| until.min(caps::LONGEST_US.into()));

@@ -22,7 +22,7 @@ impl History {
     pub fn with_plans(mut self) -> Self {
         let version = match self.random.up_to(3) {
             0 => ShardVersion::V4,
-            1 => ShardVersion::for_cluster(7),
+            1 => ShardVersion::for_cluster(7 + self.random.up_to(1) as u32),
             _ => ShardVersion::NEWEST,
         };
         self.upgrade(version);
@@ -34,6 +34,23 @@ impl History {
         self
     }
 
+    /// Draws an anchor once in `odds`. Half of them are near the present, where they may start a period.
+    pub(super) fn draw_anchor(&mut self, odds: u64) -> Option<Anchor> {
+        if !self.random.one_in(odds) {
+            return None;
+        }
+        let seconds = self.random.pick(&[-90_000, -3_600, -61, -1, 0, 1, 60, 61, 3_599, 3_601, 90_000]);
+        let near =
+            Anchor::new(self.now / 1_000_000 + seconds, true).filter(|_| self.now < 1 << 52 && self.random.one_in(2));
+        near.or_else(|| Some(random_anchor(&mut self.random)))
+    }
+
+    /// Returns the anchor that a key has kept from a lost plan.
+    pub(super) fn kept_anchor(&self, key: usize) -> Option<Anchor> {
+        let planned = self.policies.iter().zip(&self.keys).filter(|(policy, _)| !policy.plans.is_empty());
+        planned.filter_map(|(_, keys)| keys[key].kept_anchor()).next()
+    }
+
     pub(super) fn plan_event(&mut self, tally: &mut Tally) {
         let plan = self.random.pick(&PLANS);
         if self.random.one_in(3) {
@@ -42,7 +59,7 @@ impl History {
             return self.edit_plan(policy, plan);
         }
         let key = self.random.up_to(KEYS as u64 - 1) as usize;
-        let mut anchor = self.random.one_in(2).then(|| random_anchor(&mut self.random));
+        let mut anchor = self.draw_anchor(2);
         if self.random.one_in(4) {
             anchor = self.policies.iter().find_map(|policy| policy.algorithm.calendar()?.anchor()).or(anchor);
         }

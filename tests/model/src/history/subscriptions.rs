@@ -40,6 +40,8 @@ impl History {
     pub(super) fn change_plan(&mut self, key: usize, change: PlanChange, top_up: bool, tally: &mut Tally) {
         let before = self.subscribers[key].clone();
         let command = plan_command(change.clone()).with_top_up(top_up);
+        let keeps_anchor = self.version.rules().lasting_periods;
+        let change = if keeps_anchor { before.with_kept_anchor(&change, self.kept_anchor(key)) } else { change };
         let is_unknown = |plan: &str| self.policies.iter().all(|policy| policy.plan(plan).is_none());
         let is_other = change.assignment() != before.0.assignment.as_ref();
         if is_other && change.assignment().is_some_and(|new| is_unknown(&new.plan)) {
@@ -94,8 +96,12 @@ impl History {
             }
             let model = &mut self.keys[policy][key];
             let due = if self.is_synced[key] { model.synced(&due, &self.policies[policy]) } else { due.clone() };
-            tally.periods_ended += u64::from(model.has_state() && model.ends_period(&due, &self.policies[policy]));
-            model.change_plan(&due, &self.policies[policy], self.tops_up[key]);
+            let had_state = model.has_state();
+            let has_ended = model.change_plan(&due, &self.policies[policy], &self.policies, self.tops_up[key]);
+            tally.periods_ended += u64::from(had_state && has_ended);
+            tally.own_periods += u64::from(model.has_own_period());
+            tally.suspensions +=
+                u64::from(model.overridden().map(|it| it.settings()) != model.whole_override().map(|it| it.settings()));
         }
         true
     }

@@ -5,7 +5,7 @@
 use quorate_core::{ChangeTime, NextPlan, PlanSync, PolicyDef, ShardVersion, Stamp, reasons};
 
 use super::operations::assert_refused;
-use super::plans::{PLANS, random_anchor};
+use super::plans::PLANS;
 use super::{History, KEYS, Reading, Tally, pace};
 use crate::key::Key;
 use crate::rule::Rule;
@@ -56,8 +56,7 @@ impl History {
 
     fn draw_sync(&mut self) -> PlanSync {
         let [plan, next_plan] = [self.draw_plan(), self.draw_plan()];
-        let [anchor, next_anchor] =
-            [2, 3].map(|odds| self.random.one_in(odds).then(|| random_anchor(&mut self.random)));
+        let [anchor, next_anchor] = [2, 3].map(|odds| self.draw_anchor(odds));
         let mut calendars = self.policies.iter().filter(|policy| policy.algorithm.calendar().is_some());
         let has_period = plan.is_some_and(|plan| calendars.any(|policy| policy.plan(plan).is_some()));
         let wait = self.random.spread(2 * pace(&self.policies[0].algorithm) as u64) as i64;
@@ -75,7 +74,7 @@ impl History {
     fn sync(&mut self, key: usize, sync: PlanSync, tally: &mut Tally) {
         tally.syncs += 1;
         let before = self.subscribers[key].clone();
-        let changes = before.changes_of(&sync, self.t());
+        let changes = before.changes_of(&sync, self.t(), self.kept_anchor(key));
         for change in &changes {
             for policy in 0..self.policies.len() {
                 self.remove_override_unless_valid_with(policy, key, change.assignment());
@@ -87,14 +86,14 @@ impl History {
             assert!(self.request(key, change));
             self.apply_due_change(key, tally);
         }
-        // A listing shows whether the next change would end a window of a key without overrides.
+        // Below version 9, a listing shows whether the next change would end a window of a key without overrides.
         if let Some(next) = &mut self.subscribers[key].0.scheduled {
             let ends_period = |policy: &PolicyDef| {
                 let mut plain = Key::new(Rule::from(&policy.algorithm));
-                plain.assign(changes[0].assignment().cloned(), policy, false);
-                plain.ends_period(&plain.synced(next, policy), policy)
+                plain.assign_in(None, changes[0].assignment().cloned(), policy, false);
+                plain.period_change(&plain.synced(next, policy), policy, &[]).ends
             };
-            next.end_period = self.policies.iter().any(ends_period);
+            next.end_period = !self.version.rules().lasting_periods && self.policies.iter().any(ends_period);
         }
         self.compare_change(key, &sync_command(key, sync).with_top_up(self.tops_up[key]), &before);
     }

@@ -19,7 +19,6 @@ use quorate_core::{CreditChange, Expiry};
 use quorate_proto::v1::{CreditLot, EraseResponse, KeyCredits, WindowUsage};
 
 use super::CheckResult;
-use super::totals::rows::{FINAL_ROWS, merge};
 use crate::common::coverage::{Coverage, Fault};
 use crate::workload::billing::policies::TOPPED_UP;
 use crate::workload::billing::{Account, Step, Told};
@@ -100,10 +99,10 @@ impl Audit {
             *self = Audit { erased, coverage: self.coverage.clone(), ..Audit::default() };
         }
         step.told.iter().try_for_each(|told| self.follow(told, credits.balance))?;
-        let rows = merge(&self.rows, &step.rows)?;
+        let rows = step.rows.clone();
         self.check_lots(credits)?;
         self.check_sum(policy, &rows, credits)?;
-        self.check_debts(&rows, step.rows.len(), credits)?;
+        self.check_debts(&rows, credits)?;
         if step.told.iter().any(|told| matches!(told, Told::Idle)) {
             self.check_idle(step, &rows, credits)?;
         }
@@ -163,16 +162,11 @@ impl Audit {
             balances.push(balances[balances.len() - 1] - lot.left as i64);
         }
         let totals = Vec::from_iter(self.rows.iter().rev().map(|row| row.used).filter(|used| *used > 0));
-        let finals = self.rows.iter().filter(|row| row.ended).count();
-        let kept = totals.len() - finals.saturating_sub(FINAL_ROWS);
-        // The end of the running window may have pushed out the oldest.
-        let fewest = kept - usize::from(finals >= FINAL_ROWS);
         let is_right = report.policies.iter().find(|it| it.policy == policy).is_some_and(|it| {
-            let count = it.totals as usize;
             it.lots == self.lots.len() as u64
                 && balances.contains(&it.balance)
-                && (fewest..=kept).contains(&count)
-                && it.used == totals[..count].iter().sum::<u64>()
+                && it.totals as usize == totals.len()
+                && it.used == totals.iter().sum::<u64>()
         });
         if !is_right {
             return Err("the erasure does not report what the key had".to_owned());
@@ -285,15 +279,13 @@ impl Audit {
 
     /// Checks what `rows` owe, of which the key still has the last `listed`. Lots pay the oldest debt first, so the debt
     /// consists of the latest units from credits.
-    fn check_debts(&self, rows: &[WindowUsage], listed: usize, credits: &KeyCredits) -> CheckResult {
+    fn check_debts(&self, rows: &[WindowUsage], credits: &KeyCredits) -> CheckResult {
         let mut debt = credits.balance.min(0).unsigned_abs();
         let mut difference = 0;
-        for (age, row) in rows.iter().rev().enumerate() {
+        for row in rows.iter().rev() {
             let owed = debt.min(row.from_credits());
             debt -= owed;
-            if age < listed {
-                difference += owed.abs_diff(row.owed());
-            }
+            difference += owed.abs_diff(row.owed());
         }
         if (difference + debt) as i64 > self.unknown {
             return Err(format!("the totals do not owe the debt of the balance {}, latest first", credits.balance));

@@ -7,13 +7,14 @@
 //! - The key's uncommitted early grants, including this one, add up to at most its own escrow. With a caller's
 //!   limit, that is the percentage of this limit, rounded down.
 //! - No uncommitted command gave allowance back to the key or changed its override or its plan.
-//! - The key has no override with an end.
+//! - The key has no override with an end, and recovers no more slowly than its policy.
 //! - The grant is committed before the escrow closes, or a forfeit follows it in time.
 //!
 //! [`never_over`](super::never_over) compares the committed grants and the forfeits' charges with the reference model,
 //! and checks that the lost grants exceed no limit. [`forfeits`](super::forfeits) bounds what unused keys lose.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
 
 use quorate_core::{Assignment, Fingerprint, Index, Limit, Override, PolicyId, Position, ShardCommand, ShardId};
 use quorate_law::{Key, Rule};
@@ -71,8 +72,9 @@ fn check_grant(grant: &Exchange, logged: Option<Position>, replay: &Replay, gran
         {
             return Err(format!("the uncommitted command at {position:?} gives allowance back to the key"));
         }
-        let overridden = last_override(replay, uncommitted, *key).filter(|it| it.until.is_none_or(|end| end.0 > at));
-        if let Some(until) = overridden.and_then(|value| value.until) {
+        let overridden =
+            last_override(replay, uncommitted, *key).filter(|(_, it)| it.until.is_none_or(|end| end.0 > at));
+        if let Some(until) = overridden.and_then(|(_, value)| value.until) {
             return Err(format!("the key has an override that ends at {}", until.0));
         }
         let grants = granted.entry((period.opened, *key)).or_default();
@@ -84,11 +86,20 @@ fn check_grant(grant: &Exchange, logged: Option<Position>, replay: &Replay, gran
             return Err(format!("the escrow of {period:?} was not open for {policy:?}"));
         };
         let rule = Rule::from(&installed.algorithm);
-        let planned = Key::planned(last_assignment(replay, uncommitted, *key).as_ref(), installed);
+        let assignment = last_assignment(replay, uncommitted, *key);
+        let planned = Key::planned(assignment.as_ref(), installed);
+        let overridden = overridden.map(|(set_at, value)| {
+            let mut value = value.clone();
+            value.plan = plan_left(replay, set_at..uncommitted, *key).filter(|_| !installed.plans.is_empty());
+            value.in_force(installed, assignment.as_ref().map(|it| &*it.plan))
+        });
         let mut callers = Override::default();
         callers.limit = limit_of(&grant.callers, *key);
-        let escrow =
-            escrow.units(rule, [&callers].into_iter().chain(&planned).chain(overridden).fold(rule, Rule::overridden));
+        let own = [&callers].into_iter().chain(&planned).chain(&overridden).fold(rule, Rule::overridden);
+        if own.recovers_slower_than(&rule) {
+            return Err(format!("the key recovers more slowly than its policy: {own:?}"));
+        }
+        let escrow = escrow.units(rule, own);
         if units > escrow {
             return Err(format!("{units} units of the key were uncommitted, but its escrow is {escrow}"));
         }
@@ -109,10 +120,10 @@ fn check_covered(period: &Period, logged: Option<Position>, at: i64) -> CheckRes
     }
 }
 
-/// Returns the override that `key` was last given before `position`, unless it was removed. It may have ended.
-fn last_override(replay: &Replay, position: Position, key: Fingerprint) -> Option<&Override> {
-    let last = replay.operations.range(..position).rev().find_map(|(_, operation)| match operation {
-        ShardCommand::SetOverride { key: of, value, .. } if *of == key => Some(Some(&**value)),
+/// Returns the override that `key` was last given before `position`, and where, unless it was removed. It may have ended.
+fn last_override(replay: &Replay, position: Position, key: Fingerprint) -> Option<(Position, &Override)> {
+    let last = replay.operations.range(..position).rev().find_map(|(at, operation)| match operation {
+        ShardCommand::SetOverride { key: of, value, .. } if *of == key => Some(Some((*at, &**value))),
         ShardCommand::RemoveOverride { key: of, .. } if *of == key => Some(None),
         _ => None,
     });
@@ -126,6 +137,16 @@ fn last_assignment(replay: &Replay, position: Position, key: Fingerprint) -> Opt
         let is_refused = change.assignment().is_some_and(|new| !replay.policies_at(*at).plans().contains(&*new.plan));
         (!is_refused && operation.keys().any(|(_, of)| of.ring == key.ring)).then(|| change.assignment())
     })?
+}
+
+/// Returns the first plan that `key` has left within `span` at a version that binds overrides to it. No plan is empty.
+fn plan_left(replay: &Replay, span: Range<Position>, key: Fingerprint) -> Option<String> {
+    let plan_before = |at| last_assignment(replay, at, key).map(|it| it.plan.to_string()).unwrap_or_default();
+    let changes = replay.operations.range(span).filter(|(_, operation)| matches!(operation, ShardCommand::Assign(_)));
+    let mut binding = changes.map(|(at, _)| *at).filter(|at| replay.version_at(*at).rules().planned_overrides);
+    binding.find_map(|at| {
+        Some(plan_before(at)).filter(|plan| *plan != plan_before(Position { place: at.place + 1, ..at }))
+    })
 }
 
 /// Returns whether `command` may give allowance back to `key`.

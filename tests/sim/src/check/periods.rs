@@ -33,7 +33,12 @@ impl Period {
         let is_covered = self.policies.as_ref().is_none_or(|named| named.contains(&policy));
         let size = policies.get(policy)?.escrow.filter(|_| is_covered)?;
         let has_caller_limits = policies.get(policy)?.caller_limit;
-        Some(Escrow { size, is_per_key: self.version.rules().shares, has_caller_limits })
+        Some(Escrow {
+            size,
+            is_per_key: self.version.rules().shares,
+            has_caller_limits,
+            spares_slow_keys: self.version.rules().spared_slow_keys,
+        })
     }
 }
 

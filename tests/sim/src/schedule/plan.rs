@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_node::internals::caps::MEMORY_BYTES_PER_KEY;
-use quorate_node::internals::control::COMMANDS_VERSION;
+use quorate_node::internals::control::{COMMANDS_VERSION, SERVING_VERSION};
 use quorate_node::internals::settings::{self, RaftSettings, Settings};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -178,8 +178,12 @@ impl Plan {
                     | Theme::SplitRaces
                     | Theme::FullSplits
             );
-        // Odd seeds start on the previous version, and are upgraded.
-        let release = COMMANDS_VERSION - (options.seed % 2) as u32;
+        // Odd seeds are upgraded: from the previous version, or from one that no node serves.
+        let release = match options.seed % 4 {
+            1 => SERVING_VERSION - 1,
+            3 => COMMANDS_VERSION - 1,
+            _ => COMMANDS_VERSION,
+        };
         let has_short_queue =
             random.random_range(0..3) == 0 && !large && !matches!(theme, Theme::Floods | Theme::Service);
         let plan = Plan {

@@ -235,7 +235,8 @@ impl Application {
 
     pub(super) async fn reset(&self, client: &Client, one: LimitRequest, deadline: Duration) {
         let op = self.history.begin(self.index, Call::Reset(one.clone()), None, self.now());
-        let outcome = match client.reset(one.policy, &one.key).deadline(deadline).await {
+        let force = deadline.as_millis().is_multiple_of(2);
+        let outcome = match client.reset(one.policy, &one.key).force(force).deadline(deadline).await {
             Ok(()) => Outcome::Done,
             Err(error) => Outcome::from(&error),
         };

@@ -1,7 +1,7 @@
 //! The policies that have plans, and the assignments that the operator makes.
 
 use quorate_core::{
-    AlgorithmDef, Anchor, Assignment, Calendar, ChangeTime, NextPlan, Override, Period, PlanChange, PlanLimit,
+    AlgorithmDef, Anchor, Assignment, Calendar, ChangeTime, Micros, NextPlan, Override, Period, PlanChange, PlanLimit,
     PlanSync, PolicyDef, Portion, Stamp,
 };
 use rand::RngExt as _;
@@ -13,6 +13,8 @@ use super::policies::{rate, secs};
 
 /// The policy that records usage. Its windows end often.
 pub const METERED: &str = "metered";
+/// Its `final_after`.
+pub const METERED_FINAL_AFTER: Micros = Micros(300_000);
 /// The policies that the plans name: [`METERED`], a token bucket, and a calendar whose windows end at each key's anchor.
 pub const PLANNED: [&str; 3] = [METERED, "planned-bucket", "planned-quota"];
 const NAMES: [&str; 2] = ["small", "large"];
@@ -21,13 +23,16 @@ const NAMES: [&str; 2] = ["small", "large"];
 pub(super) fn policies(turns: usize, mix: OptionMix) -> [PolicyDef; 3] {
     let mut all = [
         AlgorithmDef::FixedWindow { limit: 8, window: secs(3) },
-        AlgorithmDef::TokenBucket { capacity: 8, refill: rate((5, 1)) },
+        // The small plan recovers more slowly than this, and the large one faster.
+        AlgorithmDef::TokenBucket { capacity: 8, refill: rate((3, 1)) },
         AlgorithmDef::FixedWindow { limit: 20, window: secs(24 * 3600) },
     ]
     .map(|algorithm| PolicyDef::new("", algorithm));
     all.iter_mut().zip(PLANNED).for_each(|(policy, name)| policy.name = name.to_owned());
     let [metered, bucket, quota] = &mut all;
     metered.record_usage = true;
+    metered.final_after = Some(METERED_FINAL_AFTER);
+    metered.keep_usage = Some(secs(3_600));
     quota.algorithm =
         AlgorithmDef::calendar_window(20, Calendar::new(Period::Day, "UTC").expect("the time zone exists"));
     (bucket.escrow, quota.escrow) =
@@ -52,12 +57,13 @@ pub fn draw_shared_change(random: &mut SmallRng, now_us: i64) -> PlanChange {
     draw_change(random, key, &NAMES, now_us)
 }
 
-/// Draws a removal, or an assignment to one of `plans`. Its anchor may end a day soon after `now_us`.
+/// Draws a removal, or an assignment to one of `plans`. Its anchor may start a period, or end a day soon after `now_us`.
 pub(super) fn draw_change(random: &mut SmallRng, key: String, plans: &[&str], now_us: i64) -> PlanChange {
     if random.random_range(0..4) == 0 {
         return PlanChange::unassign(key);
     }
-    let anchor = Anchor::new(now_us / 1_000_000 + random.random_range(0..5), true).filter(|_| random.random());
+    let day = random.random_range(-1..=1) * 24 * 3600;
+    let anchor = Anchor::new(now_us / 1_000_000 + day + random.random_range(0..5), true).filter(|_| random.random());
     PlanChange::assign(Assignment::new(key, plans[random.random_range(0..plans.len())]).with_anchor(anchor))
 }
 

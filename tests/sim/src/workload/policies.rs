@@ -224,6 +224,7 @@ pub fn defs(changes: usize, mix: OptionMix) -> Vec<PolicyDef> {
         .chain(mix.credits.then(|| super::billing::policies::prepaid(changes)).into_iter().flatten())
         .chain(mix.service.then(super::service::policies::policies).into_iter().flatten())
         .chain(constant_policies(mix))
+        .map(PolicyDef::with_any_retention)
         .collect()
 }
 

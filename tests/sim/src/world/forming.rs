@@ -54,12 +54,14 @@ impl World {
             self.lose_disk_while_forming(victim);
         }
         let is_founded = |world: &World| world.control_state().is_some_and(|state| state.is_initialized());
+        let end = self.now + PHASE_TIMEOUT_US;
         if !self.run_until(PHASE_TIMEOUT_US, is_founded) {
             return Err("the nodes did not found a cluster in time");
         }
+        let time_left = end - self.now;
         // Below that version no replica moves, so a node that has lost its disk is replaced only after the raise.
         self.reach_serving_version()?;
-        if !self.run_until(PHASE_TIMEOUT_US, |world| world.has_formed(&nodes)) {
+        if !self.run_until(time_left, |world| world.has_formed(&nodes)) {
             return Err("the nodes did not form a cluster in time");
         }
         self.shared.coverage.count(Fault::ClusterFormed);

@@ -20,7 +20,7 @@ impl World {
     /// Overrides some unused keys of the quotas. Returns whether that finished in time.
     pub(super) fn override_quotas(&mut self) -> bool {
         let overrides = quotas::overrides().map(|(policy, value)| override_to_wire(policy, &value)).collect();
-        let set = v1::OverrideSetRequest { overrides, top_up: false, dry_run: false };
+        let set = v1::OverrideSetRequest::of(overrides, false, false);
         self.request_until_done(&[0], |node, done| {
             let set = set.clone();
             async move {
@@ -57,7 +57,7 @@ impl World {
                 let lifetime_us = request.lifetime.map(|lifetime| lifetime.0);
                 let overrides =
                     vec![v1::KeyOverride { lifetime_us, ..override_to_wire(request.policy, &request.value) }];
-                let set = v1::OverrideSetRequest { overrides, top_up, dry_run: false };
+                let set = v1::OverrideSetRequest::of(overrides, top_up, false);
                 keys.override_set(with_capabilities(set)).await.map(drop)
             };
             let (verb, result) = (if removes { "removes" } else { "sets" }, result.map_err(|status| status.code()));

@@ -1,7 +1,7 @@
 //! `plan assign`, `plan unassign` and `plan unschedule`: one change of one key.
 
 use clap::Args;
-use quorate_client::admin::{Admin, PlanChangeResult};
+use quorate_client::admin::Admin;
 use quorate_core::{ChangeTime, PlanChange, Stamp};
 
 use super::zones;
@@ -56,9 +56,6 @@ pub(super) async fn run(
     }
     let mut view = AssignedView::from(result.clone());
     view.ended_period = change.end_period && result.current.assignment != result.previous.assignment;
-    if let Some(warning) = lost_anchor(&change, &result) {
-        view.warn("anchor_lost", warning);
-    }
     if let Some((new, written)) = change.assignment().zip(anchor)
         && !result.ignored
         && let Some(warning) = zones::warning(admin, &new.plan, &written).await
@@ -75,13 +72,4 @@ pub(super) fn report(format: Format, view: &AssignedView) -> Result<(), Failure>
         note(&format!("quorate: warning: {}", warning.message));
     }
     Ok(())
-}
-
-fn lost_anchor(change: &PlanChange, result: &PlanChangeResult) -> Option<String> {
-    let lost = result.previous.assignment.as_ref()?.anchor?;
-    if result.ignored || change.assignment()?.anchor.is_some() {
-        return None;
-    }
-    let loses = if result.current.assignment == result.previous.assignment { "will lose" } else { "has lost" };
-    Some(format!("the key {loses} its anchor; to keep its periods, repeat with --anchor {lost}"))
 }

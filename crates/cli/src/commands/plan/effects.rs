@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use quorate_client::Error;
 use quorate_client::admin::{Admin, PlanChangeResult, PlanWarning};
 use quorate_core::key::route;
-use quorate_core::{PlanChange, Subscription};
+use quorate_core::{Assignment, PlanChange, Subscription};
 
 use crate::assignments::Row;
 
@@ -38,7 +38,7 @@ pub(super) async fn send(admin: &Admin, rows: &[Row], dry_run: bool) -> Result<V
         };
         let is_pending = probe.current.scheduled.as_ref().is_some_and(|next| later.at == next.at.into());
         // A key that has the row's plan is not assigned again, since its change may fall due in between.
-        if is_pending && probe.previous.assignment != row.assignment {
+        if is_pending && probe.previous.assignment != assignment_after(row, &probe.previous) {
             first.push(row.immediate());
             second.push(later);
             with_second.push(index);
@@ -50,10 +50,20 @@ pub(super) async fn send(admin: &Admin, rows: &[Row], dry_run: bool) -> Result<V
     for (index, later) in with_second.into_iter().zip(call(admin, &second, dry_run).await?) {
         let effect = &mut effects[index];
         effect.current.scheduled = rows[index].scheduled.as_deref().cloned();
+        if let Some(next) = effect.current.scheduled.as_mut().and_then(|change| change.assignment.as_mut()) {
+            next.anchor = next.anchor.or(effect.current.assignment.as_ref().and_then(|it| it.anchor));
+        }
         effect.warnings.extend(later.warnings);
         effect.warnings.dedup();
     }
     Ok(effects)
+}
+
+/// Returns the assignment that `row` gives to a key with the `previous` subscription, whose anchor stays if it names none.
+fn assignment_after(row: &Row, previous: &Subscription) -> Option<Assignment> {
+    let new = row.assignment.clone()?;
+    let anchor = new.anchor.or(previous.assignment.as_ref().and_then(|old| old.anchor));
+    Some(new.with_anchor(anchor))
 }
 
 async fn call(admin: &Admin, changes: &[PlanChange], dry_run: bool) -> Result<Vec<Effect>, Error> {
@@ -94,9 +104,10 @@ pub(super) async fn from_listing<'a>(
             Some(member) => (member, None),
             None => (Subscription::new(row.key(), None), tags.get(route(row.key().as_bytes())).copied()),
         };
-        let current = match previous.assignment == row.assignment {
+        let assignment = assignment_after(row, &previous);
+        let current = match previous.assignment == assignment {
             true => previous.clone(),
-            false => Subscription::new(row.key(), row.assignment.clone()),
+            false => Subscription::new(row.key(), assignment),
         };
         Effect { previous, current, warnings: Vec::new(), tag_keys }
     }))

@@ -107,7 +107,7 @@ async fn apply(admin: &Admin, rows: &[Row], tally: &mut Tally<'_>) -> Result<(),
 struct Tally<'a> {
     file: &'a str,
     view: ImportedView,
-    /// The anchors and scheduled changes that keys lose. Each is listed, because nothing else remembers them.
+    /// The scheduled changes that keys lose. Each is listed, because nothing else remembers them.
     losses: Vec<String>,
     warnings: Messages,
     /// The number of new keys under each `{tag}` that is to be checked and is not yet full.
@@ -135,11 +135,6 @@ impl Tally<'_> {
         }
         let key = row.key();
         let loses = if self.view.dry_run { "would lose" } else { "has lost" };
-        if let Some(anchor) = previous.assignment.as_ref().and_then(|old| old.anchor)
-            && current.assignment.as_ref().is_some_and(|new| new.anchor.is_none())
-        {
-            self.losses.push(format!("the key {key:?} {loses} its anchor {anchor}"));
-        }
         if let Some(change) = &previous.scheduled
             && previous.scheduled != current.scheduled
         {

@@ -26,7 +26,7 @@ use crate::views::plans::{AssignmentView, MemberView, PlansView};
 /// The subcommands of `plan`. Plans are defined in policy files.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PlanCommand {
-    /// Assign a key to a plan, replacing its plan and its anchor
+    /// Assign a key to a plan
     #[command(after_help = "The key keeps its usage, and a larger capacity is available to it at once. \
                             Plans are the [[plan]] tables of `quorate policy apply`.")]
     Assign {
@@ -35,7 +35,7 @@ pub(crate) enum PlanCommand {
         /// Name of the plan
         plan: String,
         /// The subscription's original billing anchor, such as 2026-01-31T10:22:00Z or Unix seconds; not the start of its
-        /// current period, which a short month may have moved [default: the policy's]
+        /// current period, which a short month may have moved [default: unchanged]
         #[arg(long, value_name = "TIME")]
         anchor: Option<WrittenAnchor>,
         /// The options of the change.

@@ -19,8 +19,8 @@ use crate::views::plans::{AssignedView, RevisionView};
 #[command(override_usage = "quorate plan sync [OPTIONS] <KEY> <PLAN|--none>")]
 #[command(group(ArgGroup::new("change").args(["next", "next_none"]).requires("at")))]
 #[command(
-    after_help = "Without --next or --next-none, the key loses its scheduled change. The running period ends if \
-                        the key loses its plan, or if a new anchor moves the period's bounds."
+    after_help = "Without --next or --next-none, the key loses its scheduled change. A new period starts only with \
+                        an anchor that is later than the start of the running one."
 )]
 pub(crate) struct SyncArgs {
     /// Key whose subscription to set

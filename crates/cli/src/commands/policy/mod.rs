@@ -14,7 +14,7 @@ use quorate_core::text::number::whole_in;
 use quorate_core::{Stamp, UnitsError};
 
 pub(super) use self::change::check_apply;
-use self::warnings::{escrow_warnings, key_warnings, option_warnings, plan_warnings, warn};
+use self::warnings::{key_warnings, option_warnings, plan_warnings, warn};
 use crate::commands::runtime::block_on;
 use crate::consent::Consent;
 use crate::exit::{Code, Outcome};
@@ -178,7 +178,6 @@ pub(crate) fn run(global: &Global, command: PolicyCommand) -> Outcome {
             show(global.output, &CheckedView::new(policies::name(args.path()), &file, now()))?;
             warn(&option_warnings(&file.defs));
             warn(&key_warnings(&file.overrides));
-            warn(&escrow_warnings(&file.overrides, &overrides::by_name(&file.defs)));
             warn(&plan_warnings(&file));
             Ok(Code::Ok)
         }

@@ -13,7 +13,7 @@ use quorate_core::{Override, PolicyDef, caps};
 
 use super::compare_and_swap::join_capped;
 use super::now;
-use super::warnings::{escrow_warnings, key_warnings, warn};
+use super::warnings::{key_warnings, warn};
 use crate::connect;
 use crate::exit::Failure;
 use crate::global::Global;
@@ -59,7 +59,6 @@ impl OverridePlan {
         if !problems.is_empty() {
             return Err(PolicyFileError::Mistakes(problems).into());
         }
-        warn(&escrow_warnings(&file.overrides, &after));
         let listed = admin.override_list(None).await?;
         // A change of algorithm removes a policy's overrides.
         let algorithm = |all: &HashMap<&str, &PolicyDef>, name: &str| all.get(name).map(|spec| spec.algorithm.name());
@@ -159,7 +158,7 @@ fn parts(one: &KeyOverride) -> (&str, &Override) {
 }
 
 /// Returns the policies by name. Of two with the same name, the later one counts.
-pub(super) fn by_name<'a>(policies: impl IntoIterator<Item = &'a PolicyDef>) -> HashMap<&'a str, &'a PolicyDef> {
+fn by_name<'a>(policies: impl IntoIterator<Item = &'a PolicyDef>) -> HashMap<&'a str, &'a PolicyDef> {
     policies.into_iter().map(|spec| (spec.name.as_str(), spec)).collect()
 }
 

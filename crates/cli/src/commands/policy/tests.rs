@@ -12,10 +12,7 @@ use tokio::time::sleep;
 
 use super::VersionOrFile;
 use super::compare_and_swap::{Preview, RetryOn, update};
-use super::overrides::by_name;
-use super::warnings::{
-    escrow_warnings, key_warnings, option_warnings, raised_capacities, removal_warning, with_removal_warning,
-};
+use super::warnings::{key_warnings, option_warnings, raised_capacities, removal_warning, with_removal_warning};
 use crate::caps::LISTED_ITEMS;
 use crate::exit::{Code, Failure};
 use crate::global::Global;
@@ -80,11 +77,8 @@ fn warns_of_an_escrow_below_a_browsers_burst() {
     assert_eq!(warnings(20, "'5%'"), [one_unit]);
     assert!(matches!(&warnings(10, "5")[..], [only] if only.ends_with("too much with a larger one")));
     assert!(matches!(&warnings(61, "5")[..], [only] if only.ends_with("too much with a larger one")));
-    let with_plan =
-        |refill| format!("6\n[[plan]]\nname = 'free'\nlimits.p = {{ capacity = 100, refill = '{refill}' }}");
-    let slow = "policy p has an escrow, but plan free recovers slowly (takes a day or more to refill at 100/d)";
-    assert!(matches!(&warnings(20, &with_plan("100/d"))[..], [only] if only.starts_with(slow)));
-    assert_eq!(warnings(20, &with_plan("100/m")), [""; 0]);
+    let slow_plan = "6\n[[plan]]\nname = 'free'\nlimits.p = { capacity = 100, refill = '100/d' }";
+    assert_eq!(warnings(20, slow_plan), [""; 0]);
     for escrow in ["'30%'", "6", "0"] {
         assert_eq!(warnings(20, escrow), [""; 0], "{escrow}");
     }
@@ -118,16 +112,6 @@ fn warns_of_an_escrow_on_a_limit_that_takes_a_day_or_more_to_recover() {
     ] {
         assert_eq!(warnings(algorithm, rest), [""; 0], "{rest}");
     }
-}
-
-#[test]
-fn warns_of_an_override_that_recovers_too_slowly_for_an_escrow() {
-    let policy = "[[policy]]\nname = 'p'\nalgorithm = 'token_bucket'\ncapacity = 20\nrefill = '1/s'\nescrow = 6\n";
-    let table = |refill: &str| format!("[[override]]\npolicy = 'p'\nkey = '{refill}'\nrefill = '{refill}'\n");
-    let file = policy_file::parse_file(&[policy, &table("20/m"), &table("20/d")].concat(), "file").unwrap();
-    let warnings = escrow_warnings(&file.overrides, &by_name(&file.defs));
-    let slow = "line 11: policy p has an escrow, but this override recovers slowly";
-    assert!(matches!(&warnings[..], [only] if only.starts_with(slow)), "{warnings:?}");
 }
 
 #[test]

@@ -1,7 +1,5 @@
 //! The warnings about a policy file and about the changes that it makes.
 
-use std::collections::HashMap;
-
 use quorate_core::PolicyDef;
 use quorate_core::policy::file::{OverrideSpec, PolicyFile};
 
@@ -57,16 +55,6 @@ pub(super) fn option_warnings(defs: &[PolicyDef]) -> Vec<String> {
 pub(super) fn key_warnings(overrides: &[OverrideSpec]) -> Vec<String> {
     let warning = |spec: &OverrideSpec| Some(format!("line {}: {}", spec.line, literal_key_warning(&spec.value.key)?));
     first_few(overrides.iter().filter_map(warning), "the keys of overrides")
-}
-
-/// Returns warnings about overrides that recover too slowly for the escrow of their policy, if `policies` has that.
-pub(super) fn escrow_warnings(overrides: &[OverrideSpec], policies: &HashMap<&str, &PolicyDef>) -> Vec<String> {
-    let warning = |spec: &OverrideSpec| {
-        let policy = policies.get(&*spec.policy)?;
-        let effective = policy.algorithm.overridden(&spec.value);
-        Some(format!("line {}: {}", spec.line, policies::slower_key_warning(policy, "this override", &effective)?))
-    };
-    first_few(overrides.iter().filter_map(warning), "overrides under an escrow")
 }
 
 /// Returns warnings about the first few token buckets whose capacity rises. They are kept apart from the view's

@@ -240,14 +240,6 @@ fn plan_differences(old: &PolicyDef, updated: &PolicyDef) -> String {
     names.into_iter().filter_map(text).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns `final_after`, or the default that a policy with credits has in its place.
-fn final_after_text(policy: &PolicyDef) -> String {
-    match policy.final_after {
-        None if policy.credits => format!("{} (default)", policy.closing_time()),
-        given => or_dash(given.map(|span| span.to_string())),
-    }
-}
-
 /// Lists the settings that differ, as in `capacity 200 → 20, mode shadow → enforce`.
 fn differences(old: &PolicyDef, updated: &PolicyDef) -> String {
     let differ = comparable(old).zip(comparable(updated)).filter(|(old, updated)| old.1 != updated.1);
@@ -255,9 +247,6 @@ fn differences(old: &PolicyDef, updated: &PolicyDef) -> String {
     let texts = differ.map(|((old_name, before), (name, after))| {
         if name == "plans" {
             return plan_differences(old, updated);
-        }
-        if name == "final_after" {
-            return format!("{name} {} → {}", final_after_text(old), final_after_text(updated));
         }
         format!("{} {} → {}", if after.is_some() { name } else { old_name }, text(before), text(after))
     });

@@ -68,9 +68,15 @@ pub(crate) struct OverrideEditView {
 
 impl OverrideEditView {
     pub(crate) fn new(spec: &OverrideSpec, existing: Option<&Override>, now: Stamp) -> OverrideEditView {
+        // Setting an unchanged override again would give it to a key that has left its plan.
+        let is_same = |existing: &Override| {
+            let mut wanted = spec.value.clone();
+            wanted.plan = wanted.plan.or_else(|| existing.plan.clone());
+            *existing == wanted
+        };
         let change = match existing {
             _ if spec.value.until.is_some_and(|until| until <= now) => "ended",
-            Some(existing) if *existing == spec.value => "unchanged",
+            Some(existing) if is_same(existing) => "unchanged",
             Some(_) => "changed",
             None => "added",
         };

@@ -55,18 +55,6 @@ fn changes_end_with_the_policy_set_version() {
 }
 
 #[test]
-fn absent_final_after_shows_its_default_under_credits() {
-    let mut absent = PolicyDef::new("p", AlgorithmDef::FixedWindow { limit: 5, window: Micros(86_400_000_000) });
-    for (credits, text) in [(false, "-"), (true, "1h (default)")] {
-        absent.credits = credits;
-        let mut given = absent.clone();
-        given.final_after = Some(Micros(7_200_000_000));
-        assert_eq!(differences(&given, &absent), format!("final_after 2h → {text}"));
-        assert_eq!(differences(&absent, &given), format!("final_after {text} → 2h"));
-    }
-}
-
-#[test]
 fn changed_policy_shows_old_and_new_values() {
     let [old, mut gate] = policies();
     let mut updated = old.clone();

@@ -31,7 +31,7 @@ pub struct PlanChangeResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PlanWarning {
-    /// `overridden`, `usage_moved`, `equal_as_of` or `nothing_scheduled`. Later releases may add others.
+    /// `overridden`, `override_suspended`, `equal_as_of` or `nothing_scheduled`. Later releases may add others.
     pub code: String,
     /// The name of the policy, if the warning concerns one.
     pub policy: Option<String>,

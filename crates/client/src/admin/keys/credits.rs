@@ -1,6 +1,7 @@
 //! Adds, voids and reads the prepaid units of keys under policies with `credits`.
 
 use quorate_core::{CreditChange, Credited, KeyCredits};
+use quorate_proto::convert::keys::KEYS_PER_CALL;
 use quorate_proto::{rpc, v1};
 
 use super::Page;
@@ -44,19 +45,44 @@ impl Admin {
     /// - [`ErrorKind::Invalid`] if it has no `credits`, if the ID was added with other units, or
     ///   if the key has too many lots.
     pub async fn credits_change(&self, policy: &str, change: CreditChange) -> Result<Credited, Error> {
-        // The request has no form for an add that is also a partial void.
-        if let Some(problem) = change.problem().filter(|_| change.void_units.is_some()) {
-            return Err(Error::new(ErrorKind::Invalid, problem));
-        }
-        let request = v1::CreditsChangeRequest::new(policy, change);
-        let answer = self.call(Idempotency::Idempotent, request, rpc::plans::CREDITS_CHANGE).await;
+        let answer = self.call(Idempotency::Idempotent, to_wire(policy, change)?, rpc::plans::CREDITS_CHANGE).await;
         answer.map(Credited::from)
     }
 
-    /// Returns the cluster's restores, and the last erasure of `key`. It exists for `quorate credits recover`.
+    /// Like [`credits_change`](Self::credits_change), for any number of lots. The results are in the same order. One that is
+    /// an error is a refusal of that change alone, as of an ID that was added with other units.
+    ///
+    /// # Errors
+    /// Same as [`credits_change`](Self::credits_change). Some of the changes may be made, and the call is safe to repeat.
+    pub async fn credits_change_all(
+        &self,
+        policy: &str,
+        changes: impl IntoIterator<Item = CreditChange>,
+    ) -> Result<Vec<Result<Credited, Error>>, Error> {
+        let changes: Vec<_> = changes.into_iter().map(|change| to_wire("", change)).collect::<Result<_, _>>()?;
+        let mut results = Vec::with_capacity(changes.len());
+        for chunk in changes.chunks(KEYS_PER_CALL) {
+            let request = v1::CreditsChangeAllRequest { policy: policy.to_owned(), changes: chunk.to_vec() };
+            let answer = self.call(Idempotency::Idempotent, request, rpc::plans::CREDITS_CHANGE_ALL).await;
+            let answer = answer.map_err(|error| if results.is_empty() { error } else { error.charged(true) })?;
+            if answer.results.len() != chunk.len() {
+                return Err(
+                    Error::new(ErrorKind::Protocol, "the node's response about credits is incomplete").charged(true)
+                );
+            }
+            results.extend(answer.results.into_iter().map(result_from_wire));
+        }
+        Ok(results)
+    }
+
+    /// Returns the cluster's restores, and the wallets of the first `keys`. It exists for `quorate credits recover`.
     #[doc(hidden)]
-    pub async fn credits_recovery(&self, key: Option<v1::NamedKey>) -> Result<v1::CreditsRecoveryResponse, Error> {
-        let request = v1::CreditsRecoveryRequest { key };
+    pub async fn credits_recovery(
+        &self,
+        policy: &str,
+        keys: Vec<String>,
+    ) -> Result<v1::CreditsRecoveryResponse, Error> {
+        let request = v1::CreditsRecoveryRequest { key: None, policy: policy.to_owned(), keys };
         self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_RECOVERY).await
     }
 
@@ -104,4 +130,20 @@ impl Admin {
     pub async fn credits_export(&self, request: v1::CreditsExportRequest) -> Result<v1::CreditsExportResponse, Error> {
         self.call(Idempotency::ReadOnly, request, rpc::plans::CREDITS_EXPORT).await
     }
+}
+
+fn to_wire(policy: &str, change: CreditChange) -> Result<v1::CreditsChangeRequest, Error> {
+    // The request has no form for an add that is also a partial void.
+    match change.problem().filter(|_| change.void_units.is_some()) {
+        Some(problem) => Err(Error::new(ErrorKind::Invalid, problem)),
+        None => Ok(v1::CreditsChangeRequest::new(policy, change)),
+    }
+}
+
+fn result_from_wire(result: v1::CreditsResult) -> Result<Credited, Error> {
+    result.credited.map(Credited::from).ok_or_else(|| {
+        let refusal = result.refusal.unwrap_or_default();
+        let is_full = refusal.code() == v1::ErrorCode::TableFull;
+        Error::new(if is_full { ErrorKind::TableFull } else { ErrorKind::Invalid }, refusal.message)
+    })
 }

@@ -42,6 +42,10 @@ pub struct KeyReport {
     pub has_state: bool,
     /// The key's override, if it has one.
     pub key_override: Option<Override>,
+    /// The numbers of that override which apply. They are fewer if it [belongs](Override::plan) to another plan.
+    pub override_in_force: Option<Override>,
+    /// The end of the key's period, if a change of its plan or anchor has given it one that `effective` lacks.
+    pub period_end: Option<Stamp>,
     /// The key's assignment, if its plan names the policy.
     pub assignment: Option<Assignment>,
     /// For a window or a log: the units that count, even past the limit.
@@ -154,12 +158,16 @@ impl KeyReport {
         let assignment = wire.assignment.as_ref().map(plans::from_wire).transpose()?;
         let planned =
             assignment.as_ref().map_or_else(|| def.algorithm.clone(), |assignment| def.algorithm_for(assignment));
-        let effective = key_override.iter().fold(planned, |planned, value| planned.overridden(value));
+        let part = wire.override_in_force.map(convert::numbers_from_wire).transpose().map_err(|it| malformed(&it))?;
+        let override_in_force = part.or_else(|| key_override.clone());
+        let effective = override_in_force.iter().fold(planned, |planned, value| planned.overridden(value));
         Ok(KeyReport {
             def,
             effective,
             has_state: wire.has_state,
             key_override,
+            override_in_force,
+            period_end: wire.period_end_us.map(Stamp),
             assignment,
             used: wire.used,
             credits: wire.credits,

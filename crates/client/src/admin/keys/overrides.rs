@@ -175,7 +175,7 @@ impl Admin {
         let mut changes = Vec::with_capacity(new.len());
         for chunk in new.chunks(caps::OVERRIDES_PER_CALL) {
             let overrides = chunk.iter().map(NewOverride::to_wire).collect();
-            let request = v1::OverrideSetRequest { overrides, top_up: true, dry_run };
+            let request = v1::OverrideSetRequest::of(overrides, true, dry_run);
             let answer = self.call(idempotency, request, rpc::keys::OVERRIDE_SET).await;
             let is_partly_set = !dry_run && !changes.is_empty();
             let answer = answer.map_err(|error| if is_partly_set { error.charged(true) } else { error })?;

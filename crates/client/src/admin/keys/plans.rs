@@ -35,11 +35,13 @@ pub struct Page<T> {
     pub next: Option<String>,
     /// In a listing of usage, the number of windows that this page leaves out because they are closing.
     pub closing: u64,
+    /// In a listing of usage, whether the cluster was restored from a backup, so that any page may have incomplete totals.
+    pub is_restored: bool,
 }
 
 impl<T> Page<T> {
     pub(super) fn new(items: Vec<T>, next_page_token: String) -> Page<T> {
-        Page { items, closing: 0, next: Some(next_page_token).filter(|token| !token.is_empty()) }
+        Page { items, closing: 0, is_restored: false, next: Some(next_page_token).filter(|token| !token.is_empty()) }
     }
 }
 

@@ -119,7 +119,7 @@ impl Admin {
         let request = query.to_wire(page);
         let answer = self.call(Idempotency::ReadOnly, request, rpc::plans::USAGE_LIST).await?;
         let items = answer.usage.into_iter().map(KeyUsage::from_wire).collect();
-        Ok(Page { closing: answer.closing, ..Page::new(items, answer.next_page_token) })
+        Ok(Page { closing: answer.closing, is_restored: answer.restored, ..Page::new(items, answer.next_page_token) })
     }
 
     /// Returns one key's ended and closing windows, oldest first, and then its running one.

@@ -331,6 +331,7 @@ impl ShardSender {
             ErrorCode::UnknownPolicy => {
                 Action::Fail(Failure::StaleRoute(Error::new(ErrorKind::UnknownPolicy, error.message.clone())))
             }
+            ErrorCode::Invalid if error.reason == quorate_proto::trailers::NEEDS_FORCE => fail(ErrorKind::NeedsForce),
             ErrorCode::Invalid => fail(ErrorKind::Invalid),
             ErrorCode::CostAboveMax => fail(ErrorKind::CostAboveMax),
             ErrorCode::TableFull => fail(ErrorKind::TableFull),

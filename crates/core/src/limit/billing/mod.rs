@@ -6,5 +6,5 @@
 mod credits;
 pub(crate) mod lots;
 pub(super) mod record;
-mod total;
+pub(super) mod total;
 pub(crate) mod wallet;

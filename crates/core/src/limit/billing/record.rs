@@ -1,10 +1,10 @@
 //! The usage record of a key under a policy with `record_usage`: its text, and the totals of its windows.
 //!
 //! ```text
-//!  running ── its window ends ─► closing ── final_after passes ─► final ── 40 days, or three later ones ─► dropped
+//!  running ── its window ends ─► closing ── final_after passes ─► final ── keep_usage, or 400 later ones ─► dropped
 //! ```
 //!
-//! With `keep_usage`, that duration and 400 totals take the place of the last two numbers.
+//! A stored policy that lacks `keep_usage` keeps three totals, for 40 days.
 //!
 //! From shard version 5 on, a total that is not final knows the log positions of its charges. A correction therefore finds
 //! its total by its receipt alone, wherever a change of the window has moved that total.
@@ -23,6 +23,7 @@ use crate::version::ShardVersion;
 
 /// The accounted size of a record without its name. It includes [`caps::INCLUDED_WINDOWS`].
 const RECORD_BYTES: u64 = 192;
+const COVER_BYTES: u64 = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UsageRecord {
@@ -45,6 +46,16 @@ pub(crate) struct Running {
     pub(crate) aside: Option<State>,
     /// `None` if it would be empty.
     pub(crate) wallet: Option<Box<Wallet>>,
+    /// The plan that the total named before the key's last change of plan. `None` while the total is 0.
+    pub(crate) cover: Option<Box<Cover>>,
+}
+
+/// A plan or none, with the most units that the key could use under it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Cover {
+    pub(crate) plan: Option<Arc<str>>,
+    /// [`EndedWindow::UNLIMITED`] if the key was unlimited.
+    pub(crate) limit: u64,
 }
 
 /// The log positions of the first and the last charge in a total. The default is empty.
@@ -54,7 +65,7 @@ pub(crate) struct Charges {
     pub(crate) last: Position,
 }
 
-/// The total of one window, with the key's limit and plan at its end.
+/// The total of one window, with a plan that covered it and the key's limit under that.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EndedWindow {
     pub(crate) start: Stamp,
@@ -111,7 +122,8 @@ impl UsageRecord {
 
     pub(crate) fn bytes(&self) -> u64 {
         let windows = caps::ENDED_WINDOW_BYTES * self.ended.len().saturating_sub(caps::INCLUDED_WINDOWS) as u64;
-        RECORD_BYTES + self.name.len() as u64 + windows + self.wallet().map_or(0, Wallet::bytes)
+        let cover = self.cover().map_or(0, |_| COVER_BYTES);
+        RECORD_BYTES + self.name.len() as u64 + windows + cover + self.wallet().map_or(0, Wallet::bytes)
     }
 
     /// Returns the bytes that a charge must find space for, because ending its window cannot fail. Spending credits never
@@ -138,6 +150,10 @@ impl UsageRecord {
         self.running.as_ref()?.wallet.as_deref()
     }
 
+    pub(crate) fn cover(&self) -> Option<&Cover> {
+        self.running.as_ref()?.cover.as_deref()
+    }
+
     pub(crate) fn needs_version_6(&self) -> bool {
         self.wallet().is_some()
             || self.ended.iter().any(|window| window.from_credits > 0)
@@ -158,6 +174,9 @@ impl UsageRecord {
         };
         let hash = self.ended.iter().fold(Hash::of(Part::UsageRecord).bytes(&self.name), add);
         let hash = self.wallet().map_or(hash, |wallet| wallet.hash(hash));
+        let hash = self
+            .cover()
+            .map_or(hash, |it| hash.word(it.limit).bytes(it.plan.as_deref().unwrap_or_default().as_bytes()));
         self.running.as_ref().map_or(hash, |it| it.charges.hash(hash.word(it.not_before.0 as u64))).end() as u64
     }
 
@@ -171,6 +190,7 @@ impl UsageRecord {
         if let Some(running) = &mut self.running {
             debug_assert!(running.not_before <= window.start && window.start <= window.end, "a key's windows overlap");
             running.not_before = window.end;
+            running.cover = None;
             charges = std::mem::take(&mut running.charges);
             if let Some(wallet) = &mut running.wallet {
                 wallet.close(charges, window.end, false);
@@ -284,8 +304,12 @@ impl State {
     /// Discards the usage and the running total.
     pub(crate) fn clear(&mut self) {
         *self.usage_mut() = State::NEW;
+        if let State::WithMetadata(annotated) = self {
+            annotated.aside = None;
+        }
         if let Some(running) = self.running_mut() {
             running.charges = Charges::default();
+            running.cover = None;
             if let Some(aside) = &mut running.aside {
                 *aside = State::NEW;
             }

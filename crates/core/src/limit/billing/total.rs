@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use super::lots::Moment;
-use super::record::{Charges, EndedWindow, Running, UsageRecord};
+use super::record::{Charges, Cover, EndedWindow, Running, UsageRecord};
 use crate::ids::Position;
 use crate::limit::first_use::FirstUseWindow;
 use crate::limit::{EffectiveLimit, ForfeitedFraction, State};
@@ -21,13 +21,15 @@ pub(crate) struct Carried {
     fraction: ForfeitedFraction,
     /// The running total, with the algorithm of its window.
     total: Option<(State, AlgorithmDef)>,
+    /// The algorithm of the count that is [aside](crate::limit::aside), if there is one.
+    aside: Option<AlgorithmDef>,
 }
 
 impl EffectiveLimit<'_> {
     /// Returns the state that holds the running total, with the algorithm of its window.
     fn total<'s>(&self, state: &'s State) -> (&'s State, AlgorithmDef) {
         match state.record().and_then(UsageRecord::aside) {
-            Some(aside) => (aside, self.base().into_owned()),
+            Some(aside) => (aside, self.own(state)),
             None => (state.usage(), self.algorithm(state)),
         }
     }
@@ -65,11 +67,60 @@ impl EffectiveLimit<'_> {
         if crate::planted!(ShortOverrideEndsTotal) {
             return false;
         }
-        self.policy.record_usage && state.override_end().is_some() && !self.algorithm(state).has_same_pace(&self.base())
+        self.policy.record_usage && self.has_temporary_pace(state)
     }
 
-    /// Returns the key's total in the window that contains `t`, or `None` unless its algorithm is a fixed window.
+    /// Returns the key's total in the window that contains `t`, or `None` unless its algorithm is a fixed window. It has the
+    /// limit that is in force, and names a plan that covers it.
     pub(crate) fn window_at(&self, state: &State, t: Stamp) -> Option<EndedWindow> {
+        let mut window = self.present_window(state, t)?;
+        if let Some(cover) = self.earlier_cover(state, &window) {
+            window.plan.clone_from(&cover.plan);
+        }
+        Some(window)
+    }
+
+    /// Like [`window_at`](Self::window_at), with the limit of the plan that it names.
+    fn last_window(&self, state: &State, t: Stamp) -> Option<EndedWindow> {
+        let window = self.present_window(state, t)?;
+        if crate::planted!(EndedTotalForgetsCover) {
+            return Some(window);
+        }
+        Some(match self.earlier_cover(state, &window) {
+            Some(cover) => EndedWindow { plan: cover.plan.clone(), limit: cover.limit, ..window },
+            None => window,
+        })
+    }
+
+    /// Returns the most units that the key's present plan covers, if it has the [present](Self::present_window) `window`.
+    /// An override can raise that, but not lower it.
+    fn covered_units(&self, window: &EndedWindow) -> u64 {
+        if self.is_unlimited_with(None) { EndedWindow::UNLIMITED } else { window.limit.max(self.base().size()) }
+    }
+
+    /// Returns the plan that the [present](Self::present_window) `window` must name in place of the key's.
+    fn earlier_cover<'s>(&self, state: &'s State, window: &EndedWindow) -> Option<&'s Cover> {
+        let earlier = state.record()?.cover()?;
+        let (units, covered) = (window.used.saturating_sub(window.from_credits), self.covered_units(window));
+        let is_covered = window.plan.is_some() && units <= covered;
+        (!is_covered && (units <= earlier.limit || covered < earlier.limit)).then_some(earlier)
+    }
+
+    /// Makes the running total remember the plan that it names at `t`, before the key gets another.
+    pub(crate) fn remember_cover(&self, state: &mut State, t: Stamp) {
+        if crate::planted!(TotalFollowsDowngrade) {
+            return;
+        }
+        let Some(window) = self.present_window(state, t).filter(|window| window.used > 0) else { return };
+        if self.earlier_cover(state, &window).is_none()
+            && let Some(running) = state.running_mut()
+        {
+            running.cover = Some(Box::new(Cover { limit: self.covered_units(&window), plan: window.plan }));
+        }
+    }
+
+    /// Like [`window_at`](Self::window_at), with the key's present plan.
+    fn present_window(&self, state: &State, t: Stamp) -> Option<EndedWindow> {
         let (total, algorithm) = self.total(state);
         let (start, end) = match algorithm {
             AlgorithmDef::FirstUseWindow { limit, window } => {
@@ -97,7 +148,8 @@ impl EffectiveLimit<'_> {
         let not_before = record.ended.last().map_or(Stamp(0), |window| window.end);
         let aside = self.sets_aside(state).then(|| {
             // Migrating would let a first-use window end with the override's shorter one.
-            match (&*self.base(), state.usage().clone().migrate(&self.algorithm(state), &self.base(), t)) {
+            let own = self.own(state);
+            match (&own, state.usage().clone().migrate(&self.algorithm(state), &own, t)) {
                 (AlgorithmDef::FirstUseWindow { window, .. }, State::FirstUse { used, .. }) => {
                     State::FirstUse { start: t, end: Stamp(t.0 + window.0), used }
                 }
@@ -105,7 +157,7 @@ impl EffectiveLimit<'_> {
             }
         });
         if let Some(record) = state.record_mut() {
-            record.running = Some(Box::new(Running { charges: Charges::default(), not_before, aside, wallet: None }));
+            record.running = Some(Box::new(Running { not_before, aside, ..Running::default() }));
         }
         if self.sets_aside(state) {
             state.void_charges_so_far(t);
@@ -114,9 +166,10 @@ impl EffectiveLimit<'_> {
 
     /// Updates the record after `units` were added to the usage, by the check with `receipt` if there is one.
     pub(crate) fn count(&self, state: &mut State, t: Stamp, units: i64, receipt: Option<Position>) {
+        let own = state.record().and_then(UsageRecord::aside).map(|_| self.own(state));
         let Some(running) = state.running_mut() else { return };
-        if let Some(aside) = &mut running.aside {
-            aside.adjust(&self.base(), t, units);
+        if let Some((aside, own)) = running.aside.as_mut().zip(own) {
+            aside.adjust(&own, t, units);
         }
         if let Some(receipt) = receipt {
             running.charges.add(receipt);
@@ -128,6 +181,7 @@ impl EffectiveLimit<'_> {
             && let Some(running) = state.running_mut()
         {
             running.charges = Charges::default();
+            running.cover = None;
         }
     }
 
@@ -193,7 +247,7 @@ impl EffectiveLimit<'_> {
         }
         let (total, algorithm) = self.total(state);
         let end = total.recovered_at(&algorithm);
-        let ended = (Stamp(0) < end && end <= t).then(|| self.window_at(state, Stamp(end.0 - 1))).flatten();
+        let ended = (Stamp(0) < end && end <= t).then(|| self.last_window(state, Stamp(end.0 - 1))).flatten();
         if ended.is_some() {
             match state.running_mut().and_then(|running| running.aside.as_mut()) {
                 Some(aside) => *aside = State::NEW,
@@ -205,7 +259,7 @@ impl EffectiveLimit<'_> {
 
     /// Ends the key's running window at `t`, before its time.
     pub(crate) fn end_period(&self, state: &mut State, t: Stamp) {
-        self.record_end(state, self.window_at(state, t), t, t);
+        self.record_end(state, self.last_window(state, t), t, t);
         state.clear();
     }
 
@@ -220,18 +274,23 @@ impl EffectiveLimit<'_> {
     /// Returns what [`carry`](Self::carry) needs after a change of the key's numbers at `t`.
     pub(crate) fn carried(&self, state: &State, t: Stamp) -> Carried {
         let total = state.running().map(|_| self.total(state)).map(|(total, algorithm)| (total.clone(), algorithm));
-        Carried { fraction: self.fraction(state, t), total }
+        let aside = state.annotations().and_then(|it| it.aside.as_ref()).map(|_| self.own(state));
+        Carried { fraction: self.fraction(state, t), total, aside }
     }
 
     /// Completes a change of the key's numbers at `t`. `self` and `state` have the new ones.
     pub(crate) fn carry(&self, state: &mut State, before: Carried, t: Stamp) {
         self.carry_fraction(state, before.fraction, t);
+        if let Some(old) = &before.aside {
+            self.carry_aside(state, old, t);
+        }
         let Some((total, old)) = before.total else { return };
+        let own = self.own(state);
         let units = total.used_units(&old, t);
         let sets_aside = self.sets_aside(state);
         let Some(running) = state.running_mut() else { return };
         if sets_aside {
-            let starts = running.aside.replace(total.migrate(&old, &self.base(), t)).is_none();
+            let starts = running.aside.replace(total.migrate(&old, &own, t)).is_none();
             if starts {
                 *state.usage_mut() = State::NEW;
             }

@@ -5,6 +5,7 @@
 
 mod anchor;
 mod date;
+mod period;
 #[cfg(test)]
 mod tests;
 mod zone;
@@ -16,6 +17,7 @@ use jiff::tz::TimeZoneDatabase;
 
 pub use self::anchor::{Anchor, InvalidAnchor};
 use self::date::{DAY_SECONDS, first_of_month, month_of};
+pub(crate) use self::period::OwnPeriod;
 use self::zone::Zone;
 use super::{FieldProblem, suggest};
 use crate::caps;
@@ -156,6 +158,8 @@ pub struct Calendar {
     parts: Arc<Parts>,
     /// A local time. Keys with their own anchors share `parts`.
     anchor: Option<Anchor>,
+    /// Only the effective numbers of a key have one.
+    own_period: Option<Arc<OwnPeriod>>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -200,7 +204,7 @@ impl Calendar {
             return Err(FieldProblem { field: "timezone", message });
         };
         let parts = Arc::new(Parts { period, timezone: timezone.to_owned(), zone, rules: rules.to_vec() });
-        Ok(Calendar { parts, anchor: None })
+        Ok(Calendar { parts, anchor: None, own_period: None })
     }
 
     /// Returns the calendar with windows that repeat from `anchor`, which replaces the period's `starts_on`.
@@ -212,7 +216,8 @@ impl Calendar {
     /// ```
     #[must_use]
     pub fn anchored(self, anchor: Anchor) -> Calendar {
-        Calendar { anchor: Some(anchor.to_local(|second| self.parts.zone.offset_at(second).0)), ..self }
+        let anchor = anchor.to_local(|second| self.parts.zone.offset_at(second).0);
+        Calendar { anchor: Some(anchor), own_period: None, ..self }
     }
 
     /// Returns the anchor as a local time, if there is one.
@@ -248,11 +253,18 @@ impl Calendar {
 
     /// Returns the end of the window that contains `t`, which is later than `t`.
     pub fn next_reset(&self, t: Stamp) -> Stamp {
-        self.locate(t).1
+        if self.own_period.is_some() { self.window_at(t).1 } else { self.locate(t).1 }
     }
 
     /// Returns the start and the end of the window that contains `t`.
     pub fn window_at(&self, t: Stamp) -> (Stamp, Stamp) {
+        match &self.own_period {
+            Some(period) => period.window_at(self, t),
+            None => self.regular_window_at(t),
+        }
+    }
+
+    fn regular_window_at(&self, t: Stamp) -> (Stamp, Stamp) {
         let (number, end) = self.locate(t);
         (self.start_of(self.period().grid(self.anchor), number), end)
     }

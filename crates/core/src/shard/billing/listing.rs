@@ -62,7 +62,7 @@ pub struct Page<T> {
 pub struct WindowUsage {
     /// The key's text.
     pub key: Arc<[u8]>,
-    /// The key's plan, if it names the policy. For an ended window, that at its end.
+    /// The key's plan if that covers the units beyond credits, and otherwise the latest plan that did.
     pub plan: Option<Arc<str>>,
     /// The start of the window.
     pub start: Stamp,
@@ -70,7 +70,7 @@ pub struct WindowUsage {
     pub end: Stamp,
     /// The units that count in the window, even past the limit.
     pub used: u64,
-    /// The key's limit, or `None` if it is unlimited. For an ended window, that at its end.
+    /// The key's limit, or `None` if it is unlimited. For an ended window, its last under `plan`.
     pub limit: Option<u64>,
     /// Whether the window has ended and is no longer closing. At the shard's own time, its total is then final.
     pub has_ended: bool,

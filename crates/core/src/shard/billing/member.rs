@@ -66,7 +66,7 @@ pub(crate) struct Transition {
     pub(crate) top_up: bool,
     /// Whether `at` is the end of the period at `scheduled_as_of`, which an older event may still move.
     pub(crate) follows_period: bool,
-    /// Whether it comes from a sync. Each policy then decides if its window ends, and `end_period` is only for display.
+    /// Whether it comes from a sync. Its `end_period` is then only for display, and is set only below version 9.
     pub(crate) is_synced: bool,
 }
 
@@ -88,6 +88,7 @@ impl Transition {
     }
 
     /// Returns whether it ends the running window under `policy` of a key that has the assignment `before` and is `overridden`.
+    /// From version 9 on, only `end_period` counts here, and [the anchor](crate::limit::EffectiveLimit::change_period) decides the rest.
     pub(crate) fn ends_period(
         &self,
         policy: &PolicyDef,
@@ -252,6 +253,18 @@ impl Member {
         }
         self.set_timeline(timeline, t);
         Ok((self, is_immediate))
+    }
+
+    /// Gives a scheduled change that had the anchor of the member `before` the new anchor of this one. An older event may bring
+    /// the anchor after that change was scheduled.
+    pub(in crate::shard) fn pass_anchor_on(&mut self, before: &Member) {
+        let anchor = self.assignment.anchor;
+        if let Some(next) = self.timeline.as_mut().and_then(|timeline| timeline.scheduled.as_mut())
+            && before.scheduled().is_some_and(|it| it.target == next.target)
+            && next.target.real().is_some_and(|it| it.anchor == before.assignment.anchor)
+        {
+            next.target.anchor = anchor.or(next.target.anchor);
+        }
     }
 
     /// Returns the public view, which leaves out the removal of an assignment that the key does not have.

@@ -78,7 +78,7 @@ fn get_event(from: &mut Reader<'_>) -> Result<PastGeneration, DecodeError> {
     let plain = from.record(get_def)?;
     let policy = get_past_options(from, &plain)?.ok_or(DecodeError::OutOfBounds("a policy in a plan history"))?;
     let forfeited = if ppm > 0 { Portion::Ppm(ppm) } else { Portion::Units(units) };
-    Ok(PastGeneration { policy, until, forfeited, fraction: Default::default(), keys: 0 })
+    Ok(PastGeneration { forfeited, ..PastGeneration::new(policy, until) })
 }
 
 pub(in crate::shard) fn put_member(out: &mut Vec<u8>, ring: u64, Member { assignment, void_before, .. }: &Member) {

@@ -71,7 +71,7 @@ impl Shard {
         if !member.is_in_scope(&command.patterns, policies) {
             return Err(STALE);
         }
-        let anchor = sync.anchor.or(member.assignment.anchor);
+        let anchor = sync.anchor.or_else(|| self.kept_anchor(command, &member, t));
         let (present, scheduled) = match &sync.next {
             Some(next) if has_passed(next.at, t) => {
                 (self.target(command, next.plan.as_deref(), next.anchor.or(anchor))?, None)
@@ -119,8 +119,8 @@ impl Shard {
             }
         };
         let mut transition = Transition::synced(target, at.min(Stamp(caps::LONGEST_US)), command.top_up);
-        transition.end_period =
-            self.policy_defs().iter().any(|policy| transition.ends_period(policy, present.real(), None));
+        transition.end_period = !self.version().rules().lasting_periods
+            && self.policy_defs().iter().any(|policy| transition.ends_period(policy, present.real(), None));
         Ok(Some(transition))
     }
 }

@@ -1,13 +1,16 @@
 //! Foresees the effects of a change of a key's plan, for dry runs and warnings.
 
-use super::member::{Member, Transition};
+use std::sync::Arc;
+
+use super::member::Member;
 use crate::answer::Refusal;
 use crate::command::{Assign, AssignKind};
 use crate::ids::PolicyId;
-use crate::limit::EffectiveLimit;
-use crate::policy::{Assignment, ChangeTime, Subscription};
+use crate::policy::{ChangeTime, Subscription};
 use crate::shard::Shard;
 use crate::shard::billing::Billing;
+use crate::shard::keys::resolved::MOVED;
+use crate::table::Key;
 use crate::units::Stamp;
 
 /// The effects that an [`Assign`] would have.
@@ -20,10 +23,8 @@ pub struct AssignPreview {
     pub is_redundant: bool,
     /// The policies under which the key's override hides numbers of the new plan, or of the scheduled one.
     pub overridden: Vec<PolicyId>,
-    /// The policies under which the key's override still sets its numbers once it has lost its plan.
-    pub overridden_without_plan: Vec<PolicyId>,
-    /// The recorded totals that would move to another period, or lose their plan, with their units.
-    pub moved: Vec<(PolicyId, u64)>,
+    /// The policies under which a part of the key's override is suspended by the change, or by the scheduled one.
+    pub suspended: Vec<PolicyId>,
     /// The number of keys that count against the cap of the key's `{tag}`, if the key would join them.
     pub tag_keys: Option<usize>,
 }
@@ -39,57 +40,44 @@ pub enum OrderWarning {
 }
 
 impl Shard {
-    fn preview_change(
-        &self,
-        command: &Assign,
-        before: &Member,
-        after: &Member,
-        t: Stamp,
-    ) -> Result<AssignPreview, Refusal> {
+    fn preview_change(&self, command: &Assign, before: &Member, after: &Member, t: Stamp) -> AssignPreview {
         let joins = before.is_absent() && !after.is_absent();
-        let tag_keys = joins.then(|| self.keys.assignments.with_ring(command.ring).count());
         let mut preview = AssignPreview {
             after: after.subscription(),
             is_redundant: after == before,
             overridden: Vec::new(),
-            overridden_without_plan: Vec::new(),
-            moved: Vec::new(),
-            tag_keys,
+            suspended: Vec::new(),
+            tag_keys: joins.then(|| self.keys.assignments.with_ring(command.ring).count()),
         };
-        let transition = Transition::to(after, command, t);
-        let target = &transition.target;
-        let takes_effect = after.scheduled().filter(|next| next.target == *target).map_or(t, |next| next.at);
+        let present = (&before.assignment, &after.assignment, t);
+        let scheduled = after.scheduled().map(|next| (&after.assignment, &next.target, next.at));
         for policy in self.policy_defs().iter().filter(|policy| !policy.plans.is_empty()) {
-            let resolved = self.keys.resolve_key_at(policy.id, command.fingerprint_under(policy.id), t)?;
-            let scheduled = after.scheduled().map(|next| (after, &next.target, next.at));
-            for (old, new, at) in [(before, target, takes_effect)].into_iter().chain(scheduled) {
-                let Some(value) = self.keys.override_at(resolved.key, at) else { continue };
-                let (planned, numbers) = (policy.algorithm_for(new), policy.plan(&new.plan));
-                let is_unlimited = numbers.is_some_and(|numbers| numbers.unlimited);
-                let policies = match numbers {
-                    Some(_) => &mut preview.overridden,
-                    None if policy.plan(&old.assignment.plan).is_some() => &mut preview.overridden_without_plan,
-                    None => continue,
+            let key = Key { fingerprint: command.fingerprint_under(policy.id), policy: policy.id };
+            for (old, new, at) in [present].into_iter().chain(scheduled) {
+                let Some(whole) = self.keys.override_at(key, t).filter(|it| it.until.is_none_or(|end| at < end)) else {
+                    continue;
                 };
-                let hides = planned.overridden(&value) != planned || value.unlimited != is_unlimited;
-                if hides && policies.last() != Some(&policy.id) {
-                    policies.push(policy.id);
+                let mut whole = Arc::unwrap_or_clone(whole);
+                if self.version().rules().planned_overrides && before.assignment.plan != new.plan {
+                    whole.plan.get_or_insert_with(|| before.assignment.plan.to_string());
                 }
-            }
-            let ends_period =
-                transition.ends_period(policy, before.current(), self.keys.override_at(resolved.key, t).as_deref());
-            if policy.record_usage && !ends_period && after.assignment != before.assignment {
-                let state = self.keys.stored_state(&resolved, t);
-                let window = |it: Option<&Assignment>| EffectiveLimit::of(policy, it).window_at(&state, t);
-                if let Some((old, new)) = window(before.current()).zip(window(after.current()))
-                    && old.used > 0
-                    && (old.end != new.end || (old.plan.is_some() && new.plan.is_none()))
-                {
-                    preview.moved.push((policy.id, old.used));
+                let [was, value] = [old, new].map(|it| whole.in_force(policy, it.real().map(|it| &*it.plan)));
+                let (planned, numbers) = (policy.algorithm_for(new), policy.plan(&new.plan));
+                let is_named = numbers.or(policy.plan(&old.plan)).is_some();
+                let is_unlimited = numbers.is_some_and(|numbers| numbers.unlimited);
+                let hides = planned.overridden(&value) != planned
+                    || ((value.unlimited || value.has_limits()) && value.unlimited != is_unlimited);
+                if is_named && value.settings().len() < was.settings().len() && old.plan == before.assignment.plan {
+                    preview.suspended.push(policy.id);
+                }
+                if is_named && hides && old.plan != new.plan {
+                    preview.overridden.push(policy.id);
                 }
             }
         }
-        Ok(preview)
+        preview.overridden.dedup();
+        preview.suspended.dedup();
+        preview
     }
 }
 
@@ -104,9 +92,12 @@ impl Billing<'_> {
     pub fn preview(self, stamp: Stamp, command: &Assign) -> (Result<AssignPreview, Refusal>, Option<OrderWarning>) {
         let t = self.shard.time_at(stamp);
         let before = self.shard.member_at(command, t);
+        let command = &*self.shard.with_kept_anchor(command, &before, t);
         let after = self.shard.member_after(command, &before, t);
         let warning = order_warning(command, &before, after.as_ref().ok(), t);
-        (after.and_then(|after| self.shard.preview_change(command, &before, &after.at(t), t)), warning)
+        let after =
+            after.and_then(|after| if self.shard.keys.owns(command.fingerprint()) { Ok(after) } else { Err(MOVED) });
+        (after.map(|after| self.shard.preview_change(command, &before, &after.at(t), t)), warning)
     }
 }
 

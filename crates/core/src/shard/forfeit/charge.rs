@@ -15,6 +15,7 @@ impl Shard {
     /// Closes the escrow and charges it to every key of its policies at the shard's time, which was `before` ahead of
     /// this entry. States are charged lazily, so the cost does not depend on the number of keys.
     pub(in crate::shard) fn forfeit(&mut self, before: Stamp) {
+        let spares_slow_keys = self.escrow.spares_slow_keys;
         let policies = self.escrow.close();
         self.escrow.record_lost(before, self.stamp());
         if crate::planted!(NoForfeit) {
@@ -32,7 +33,7 @@ impl Shard {
             self.keys.sweep_all();
         }
         self.trim_plan_histories();
-        if self.keys.installed.forfeit(self.stamp(), policies.as_deref(), self.version()) {
+        if self.keys.installed.forfeit(self.stamp(), policies.as_deref(), spares_slow_keys, self.version()) {
             self.keys.sweep.note(Stamp(0));
         }
     }
@@ -66,12 +67,18 @@ impl Shard {
 impl InstalledPolicies {
     /// Charges the escrow of each of `policies` to all of its keys at `t`. With `None`, charges every policy, and the
     /// same units to all of its keys. Returns whether any existing key needs migrating.
-    fn forfeit(&mut self, t: Stamp, policies: Option<&[PolicyId]>, version: ShardVersion) -> bool {
+    fn forfeit(
+        &mut self,
+        t: Stamp,
+        policies: Option<&[PolicyId]>,
+        spares_slow_keys: bool,
+        version: ShardVersion,
+    ) -> bool {
         if crate::planted!(ForfeitChargesAllPolicies)
             && policies.is_some_and(|some| some.len() < self.histories().len())
         {
             let all: Vec<PolicyId> = self.policies().iter().map(|policy| policy.id).collect();
-            return self.forfeit(t, Some(&all), version);
+            return self.forfeit(t, Some(&all), spares_slow_keys, version);
         }
         let mut affects_keys = false;
         for (policy, history) in self.histories_mut() {
@@ -91,7 +98,7 @@ impl InstalledPolicies {
                 continue;
             }
             affects_keys |= history.has_keys();
-            history.end_generation((policy, policy), t, escrow, version);
+            history.end_generation((policy, policy), t, (escrow, spares_slow_keys), version);
             if crate::planted!(ForfeitSkipsNewKeys) {
                 continue;
             }

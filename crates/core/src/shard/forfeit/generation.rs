@@ -17,6 +17,8 @@ pub(crate) struct PastGeneration {
     pub(crate) until: Stamp,
     /// The escrow that was forfeited at `until`, or [`NO_FORFEIT`]. A fraction refers to each key's own limit.
     pub(crate) forfeited: Portion,
+    /// Whether that forfeit spares the keys that recover more slowly than the policy's. They have got no early grants.
+    pub(crate) spares_slow_keys: bool,
     /// The policy's forfeited fraction during this generation, from shard version 5 on.
     pub(crate) fraction: ForfeitedFraction,
     /// The number of keys whose state still belongs to this generation.
@@ -24,6 +26,12 @@ pub(crate) struct PastGeneration {
 }
 
 impl PastGeneration {
+    /// Creates a generation of `policy` that a change has ended.
+    pub(in crate::shard) fn new(policy: PolicyDef, until: Stamp) -> PastGeneration {
+        let fraction = ForfeitedFraction::NONE;
+        PastGeneration { policy, until, forfeited: NO_FORFEIT, spares_slow_keys: false, fraction, keys: 0 }
+    }
+
     pub(in crate::shard) fn is_valid(&self) -> bool {
         self.policy.validate_up_to(caps::EXACT_UNITS).is_ok() && (0..=caps::LONGEST_US).contains(&self.until.0)
     }
@@ -31,6 +39,9 @@ impl PastGeneration {
     /// Charges the forfeit that ended this generation, if any, to a key's `state`.
     fn forfeit(&self, effective: &EffectiveLimit<'_>, state: &mut State) {
         if self.forfeited.is_zero() || effective.is_unlimited(state) {
+            return;
+        }
+        if self.spares_slow_keys && effective.recovers_slowly(state) {
             return;
         }
         let algorithm = effective.algorithm(state);
@@ -65,7 +76,7 @@ pub(in crate::shard) fn catch_up<'a>(
         old.advance(&mut state, past.until);
         past.forfeit(&old, &mut state);
         let carried = old.carried(&state, past.until);
-        state = state.change_policy(&old.base(), &new.base(), past.until);
+        state = state.change_policy(&old, &new, past.until);
         if past.policy.algorithm.is_same_kind(&next.algorithm) {
             new.carry(&mut state, carried, past.until);
         }

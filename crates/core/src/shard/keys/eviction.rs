@@ -413,7 +413,7 @@ impl Keys {
         }
         let resolved = self.resolved(at, key, Cost::ZERO);
         let state = self.migrated(&resolved, entry, self.stamp);
-        if state.overridden().is_some() || state.record().is_some() {
+        if state.overridden().is_some() || state.record().is_some() || state.own_period().is_some() {
             return None;
         }
         (!is_enforced || state.holds(self.stamp) == 0).then(|| (is_enforced, state.recovered_at(&self.base(&resolved))))

@@ -8,12 +8,14 @@
 //! - While a change is due, nothing that it affects is younger than it: neither a state of its key, nor a generation of a
 //!   policy with plans.
 
+use std::sync::Arc;
+
 use super::Keys;
 use super::resolved::{Assigned, ResolvedLimit};
 use super::states::Loaded;
 use crate::ids::Position;
 use crate::key::Fingerprint;
-use crate::limit::{State, UsageRecord, VoidBefore};
+use crate::limit::{EffectiveLimit, HashedOverride, PeriodChange, State, UsageRecord, VoidBefore};
 use crate::policy::{AlgorithmDef, Assignment, PolicyDef};
 use crate::shard::billing::member::{Member, Transition};
 use crate::table::Key;
@@ -23,7 +25,7 @@ use crate::units::{Cost, Micros, Stamp};
 fn slows_bucket(policy: &PolicyDef, before: &Member, next: &Member) -> bool {
     match [before, next].map(|member| policy.algorithm_for(&member.assignment)) {
         [AlgorithmDef::TokenBucket { refill: old, .. }, AlgorithmDef::TokenBucket { refill: new, .. }] => {
-            i128::from(new.units) * i128::from(old.period.0) < i128::from(old.units) * i128::from(new.period.0)
+            new.is_slower_than(old)
         }
         _ => false,
     }
@@ -133,11 +135,20 @@ impl Keys {
     ) -> State {
         let t = transition.at;
         let [old, new] = [before, transition.target.real()].map(|it| self.installed.limit_for_change(at, it));
-        let (from, to) = (old.algorithm(&state), new.algorithm(&state));
-        let ends_period = transition.ends_period(old.policy, before, state.overridden().map(|value| &**value));
+        let (from, rules) = (old.algorithm(&state), self.version.rules());
+        let overridden = self.override_after(&old, &new, &state);
+        let PeriodChange { ends: ends_period, period } = if rules.lasting_periods {
+            let must_end = !transition.is_synced && transition.ends_period(old.policy, before, None);
+            let follows_plan = overridden.as_ref().is_none_or(|it| it.value.until.is_some() || !it.value.sets_pace());
+            old.change_period(&new, &state, (must_end, follows_plan), t, || self.latest_end(before, t))
+        } else {
+            let ends = transition.ends_period(old.policy, before, state.overridden().map(|value| &**value));
+            PeriodChange { ends, period: None }
+        };
 
         // Only a record can tell that a window has started later than its calendar says.
         if ends_period
+            && period.is_none()
             && old.policy.record_usage
             && let Some((_, end)) = new.base().window_at(t).filter(|(start, _)| *start < t)
             && (state.record().is_some() || self.has_free_space())
@@ -152,21 +163,30 @@ impl Keys {
         if ends_period {
             old.end_period(&mut state, t);
         }
+        if rules.covering_plans && old.planned().map(|it| &it.plan) != new.planned().map(|it| &it.plan) {
+            old.remember_cover(&mut state, t);
+        }
 
         let carried = old.carried(&state, t);
+        if period.is_some() || state.annotations().is_some() {
+            let annotated = state.annotate();
+            (annotated.period, annotated.overridden) = (period, overridden);
+        }
+        let to = new.algorithm(&state);
         if let Some(position) = position {
             let annotated = state.annotate();
             if ends_period {
                 annotated.void = Some(VoidBefore::at(position));
             }
-            let keep_for = match self.version.rules().kept_boundaries {
+            let keep_for = match rules.kept_boundaries {
                 // The key has no override by the time that the boundary is dropped.
                 true => Some(new.base().refundable_for(from.size().max(old.base().size()))),
                 false => self.tracks_totals().then_some(Micros(0)),
             };
             annotated.change_numbers((&from, &to), t, VoidBefore::at(position), keep_for);
         } else {
-            state = state.change_policy(&from, &to, t);
+            let usage = state.usage_mut();
+            *usage = std::mem::replace(usage, State::NEW).migrate(&from, &to, t);
         }
         new.carry(&mut state, carried, t);
         if transition.top_up && matches!(to, AlgorithmDef::TokenBucket { .. }) {
@@ -174,5 +194,32 @@ impl Keys {
         }
         new.advance(&mut state, now);
         state
+    }
+
+    /// Returns the override that a key with `state` has after a change from the limit `old` to `new`. One that names no plan
+    /// belongs to the plan that the key leaves, unless neither plan names the policy.
+    fn override_after(
+        &self,
+        old: &EffectiveLimit<'_>,
+        new: &EffectiveLimit<'_>,
+        state: &State,
+    ) -> Option<HashedOverride> {
+        let mut whole = Arc::clone(state.whole_override()?);
+        let [before, after] = [old, new].map(|limit| limit.assignment.map_or("", |it| &it.plan));
+        let mut leaves_plan = self.version.rules().planned_overrides && before != after;
+        if crate::planted!(OverrideOutlastsPlan) {
+            leaves_plan = false;
+        }
+        if leaves_plan && whole.plan.is_none() && old.planned().or(new.planned()).is_some() {
+            Arc::make_mut(&mut whole).plan = Some(before.to_owned());
+        }
+        Some(HashedOverride::under(new, whole))
+    }
+
+    /// Returns the first time from `t` on by which a key with `assignment` has reached a boundary under each calendar of its plan.
+    fn latest_end(&self, assignment: Option<&Assignment>, t: Stamp) -> Stamp {
+        let Some(assignment) = assignment else { return t };
+        let algorithms = self.installed.policies().plan(&assignment.plan).map(|(it, _)| it.algorithm_for(assignment));
+        algorithms.filter_map(|it| Some(it.calendar()?.boundary_from(t))).fold(t, Ord::max)
     }
 }

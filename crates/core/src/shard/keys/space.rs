@@ -99,6 +99,7 @@ impl Keys {
             it.overridden.is_some()
                 || it.void.is_some()
                 || it.fraction.ppm > 0
+                || it.period.is_some()
                 || it.record.as_ref().is_some_and(|it| !it.ended.is_empty() || it.wallet().is_some())
                 || (it.record.is_some() && self.tracks_totals() && it.refundable_until > self.stamp)
         };

@@ -8,11 +8,11 @@ use smallvec::SmallVec;
 use super::Keys;
 use super::resolved::ResolvedLimit;
 use crate::answer::Decision;
-use crate::limit::State;
 use crate::limit::composite::{LimitToPeek, peek};
-use crate::policy::Override;
+use crate::limit::{HashedOverride, State};
+use crate::policy::{Override, OwnPeriod};
 use crate::table::{Entry, Key, Origin};
-use crate::units::{Micros, Stamp};
+use crate::units::{Cost, Micros, Stamp};
 
 /// A limit's state, migrated to the current policy.
 pub(in crate::shard) struct Loaded {
@@ -87,11 +87,31 @@ impl Keys {
         Cow::Owned(self.installed.migrate(at, self.assignment(resolved), generation, state.into_owned(), t))
     }
 
-    /// Returns the override of `key` that is in force at `t`, without migrating the key's usage.
+    /// Returns the [whole](State::whole_override) override that `key` has at `t`.
     pub(in crate::shard) fn override_at(&self, key: Key, t: Stamp) -> Option<Arc<Override>> {
         let (at, entry) = (self.installed.find(key.policy)?, self.table.get(key)?);
-        let value = entry.state.overridden().filter(|value| value.until.is_none_or(|until| t < until))?;
-        self.installed.keeps_algorithm_since(at, entry.generation).then(|| value.clone())
+        let value = entry.state.whole_override().filter(|value| value.until.is_none_or(|until| t < until))?;
+        if !self.installed.keeps_algorithm_since(at, entry.generation) {
+            return None;
+        }
+        // Only a change that is due can give it a plan, and migrating a key's usage is slow.
+        let resolved = self.resolved_at(at, key, Cost::ZERO, t);
+        if resolved.has_due_change() {
+            self.migrated(&resolved, entry, t).whole_override().cloned()
+        } else {
+            Some(value.clone())
+        }
+    }
+
+    /// Returns the part of a limit's override that is in force at `t`.
+    pub(in crate::shard) fn override_in_force(&self, resolved: &ResolvedLimit, t: Stamp) -> Option<Arc<Override>> {
+        Some(HashedOverride::under(&self.effective(resolved), self.override_at(resolved.key, t)?).value)
+    }
+
+    /// Returns the period of its own that a limit's key has at `t`.
+    pub(in crate::shard) fn own_period(&self, resolved: &ResolvedLimit, t: Stamp) -> Option<Arc<OwnPeriod>> {
+        self.installed.policy(resolved.policy_index).algorithm.calendar()?;
+        self.stored_state(resolved, t).own_period().cloned()
     }
 
     /// Takes a limit's state from the table and migrates it to the current policy, or copies the policy's default. The

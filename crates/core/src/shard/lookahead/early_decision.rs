@@ -25,7 +25,7 @@ pub enum WaitReason {
     /// The leader did not allow an early answer.
     NotAllowed,
     /// A command is never answered early: it is not a check, is invalid, passes a policy without escrow, or names a
-    /// key whose override has an end.
+    /// key that recovers slowly, or whose override has an end.
     NoEscrow,
     /// A key's uncommitted early grants would exceed its escrow.
     EscrowUsed,

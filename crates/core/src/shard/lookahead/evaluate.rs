@@ -11,6 +11,7 @@ use crate::command::CheckCommand;
 use crate::ids::Position;
 use crate::limit::composite::{LimitToCharge, LimitToPeek, decide, peek};
 use crate::limit::{Hold, State, fraction_of};
+use crate::policy::AlgorithmDef;
 use crate::shard::Shard;
 use crate::shard::keys::resolved::{ResolvedLimit, ResolvedLimits};
 use crate::units::{Micros, Stamp};
@@ -44,16 +45,19 @@ pub(super) fn heap_bytes(state: &State) -> usize {
     }
 }
 
+/// Returns the numbers of a limit's key under the overrides that the shard has applied.
+pub(super) fn numbers(shard: &Shard, limit: &ResolvedLimit) -> AlgorithmDef {
+    let value =
+        (shard.inspect().override_count() > 0).then(|| shard.keys.override_in_force(limit, shard.stamp())).flatten();
+    let base = shard.keys.effective(limit).base();
+    value.map_or_else(|| base.clone().into_owned(), |value| base.overridden(&value))
+}
+
 /// Returns the escrow of a limit's key in units. With `per_key`, a fraction refers to the key's own limit. With
 /// `caller_limit` it always refers to the limit in force, and is rounded down.
 pub(super) fn escrow(shard: &Shard, limit: &ResolvedLimit, per_key: bool) -> u64 {
     let policy = shard.keys.installed.policy(limit.policy_index);
-    let size = || {
-        let value =
-            (shard.inspect().override_count() > 0).then(|| shard.keys.override_at(limit.key, shard.stamp())).flatten();
-        let base = shard.keys.effective(limit).base();
-        value.map_or(base.size(), |value| base.overridden(&value).size())
-    };
+    let size = || numbers(shard, limit).size();
     if let Some(ppm) = policy.caller_escrow_ppm() {
         return fraction_of(size(), ppm);
     }
@@ -91,8 +95,8 @@ impl ResolvedCheck {
     ///
     /// Fails, charging nothing, for a grant that the overlay does not follow. It follows no policy without escrow,
     /// whose denials must not depend on charges that a crash can lose. Also fails for a denial that starts a
-    /// block, for a key whose override has an end or whose plan is to change, which would shrink the forfeit, and for a key
-    /// with a window of its own under caller-supplied limits, which no forfeit covers.
+    /// block, for a key whose override has an end or whose plan is to change, which would shrink the forfeit, and for a key that
+    /// no forfeit covers: one that recovers slowly, or has a window of its own under caller-supplied limits.
     pub(super) fn evaluate(
         &self,
         shard: &Shard,
@@ -100,7 +104,13 @@ impl ResolvedCheck {
         other_bytes: usize,
     ) -> Result<Decision, WaitReason> {
         let is_uncovered = |(limit, loaded): (&ResolvedLimit, &Loaded<'_>)| {
-            loaded.state.override_end().is_some()
+            let mut is_slow =
+                !shard.keys.is_disabled(limit) && shard.keys.effective(limit).recovers_slowly(&loaded.state);
+            if crate::planted!(SlowKeyGrantedEarly) {
+                is_slow = false;
+            }
+            is_slow
+                || loaded.state.override_end().is_some()
                 || shard.keys.has_scheduled(limit)
                 || (shard.keys.installed.policy(limit.policy_index).caller_escrow_ppm().is_some()
                     && shard.keys.effective(limit).has_own_pace(&loaded.state))

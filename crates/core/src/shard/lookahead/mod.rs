@@ -24,7 +24,7 @@ mod pending;
 mod tests;
 
 pub use self::early_decision::{EarlyDecision, WaitReason};
-use self::evaluate::{ResolvedCheck, escrow, resolve};
+use self::evaluate::{ResolvedCheck, escrow, numbers, resolve};
 use self::overlay::Overlay;
 use self::pending::{Growth, Pending};
 use super::Shard;
@@ -130,8 +130,11 @@ impl Lookahead {
             may_charge |= !check.peek && enabled.clone().any(|limit| limit.cost.get() > 0);
             let has_end = |key| shard.keys.override_at(key, shard.stamp()).is_some_and(|value| value.until.is_some());
             enabled.all(|limit| {
-                shard.keys.installed.policy(limit.policy_index).has_escrow()
+                let policy = shard.keys.installed.policy(limit.policy_index);
+                let may_differ = limit.assigned.is_some() || shard.inspect().override_count() > 0;
+                policy.has_escrow()
                     && !shard.keys.has_scheduled(limit)
+                    && !(may_differ && numbers(shard, limit).recovers_slower_than(&policy.algorithm))
                     && (check.peek || limit.cost.get() <= escrow(shard, limit, shard.keys.has_shares()))
             }) && (shard.inspect().override_count() == 0 || !limits.iter().any(|limit| has_end(limit.key)))
         };

@@ -6,8 +6,8 @@ use super::block::{BLOCK_TARGET_BYTES, BlockWriter, MAGIC};
 use super::keys::KeyWriter;
 use super::sections::{
     ANNOTATED_KEYS, CREDITED_KEYS, END, FINAL_KEYS, FINAL_VERSION, FRAMES, HEAD, LAG, LATER_VERSION, ORDERED_KEYS,
-    PLANNED_KEYS, POLICIES, RESETS, SCOPED_TIMELINES, SESSIONS, VERSION, VERSION_6, VERSION_7, VERSION_8, put_frame,
-    put_head, put_policies, put_session,
+    PERIOD_KEYS, PLANNED_KEYS, POLICIES, RESETS, SCOPED_TIMELINES, SESSIONS, VERSION, VERSION_6, VERSION_7, VERSION_8,
+    VERSION_9, put_frame, put_head, put_policies, put_session,
 };
 use super::{escrow, fractions, idempotency, lineage, lowered_capacities, past_options, plans};
 use crate::codec::entry::put_lag;
@@ -136,6 +136,12 @@ impl CapturedState {
         if shard.version() >= ShardVersion::V8 {
             put_uint(&mut blocks.payload, ShardVersion::V8.get().into());
             blocks.flush(VERSION_8)?;
+        }
+        if shard.version() >= ShardVersion::V9 {
+            put_uint(&mut blocks.payload, ShardVersion::V9.get().into());
+            blocks.flush(VERSION_9)?;
+            escrow::write_sparing(&mut blocks, shard)?;
+            keys.write(&mut blocks, PERIOD_KEYS)?;
         }
         blocks.payload.extend_from_slice(&keys.omitted.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

@@ -8,12 +8,16 @@
 //! forfeited fractions = (policy:uint  count:uint  ppm:uint*)*    one per past generation; its `units` above are 0
 //! escrow policies     = count:uint  policy:uint*
 //! caller forfeits     = (policy:uint  ppm:uint  until:int)*
+//!
+//! sparing escrow   = 1                                       the open escrow spares slow keys        version 9
+//! sparing forfeits = (policy:uint  count:uint  flag:byte*)*    one per past generation, then one per plan event
 //! ```
 
 use std::io;
 
 use super::block::BlockWriter;
 use super::sections::{CALLER_FORFEITS, ESCROW, ESCROW_POLICIES, FORFEITED_FRACTIONS, FORFEITS, OPTIONS, get_count};
+use super::sections::{SPARING_ESCROW, SPARING_FORFEITS};
 use crate::caps;
 use crate::codec::entry::{get_policy_ids, put_policy_ids};
 use crate::codec::options::{get_all_options, put_all_options};
@@ -76,6 +80,19 @@ pub(super) fn write_caller_forfeits(blocks: &mut BlockWriter<'_>, shard: &Shard)
     blocks.flush(CALLER_FORFEITS)
 }
 
+/// Writes the sections of format 9.
+pub(super) fn write_sparing(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
+    blocks.payload.extend(shard.escrow.spares_slow_keys.then_some(1));
+    blocks.flush(SPARING_ESCROW)?;
+    for history in shard.keys.installed.histories().iter().filter(|history| history.has_sparing_forfeits()) {
+        put_uint(&mut blocks.payload, history.id.0.into());
+        put_uint(&mut blocks.payload, history.past_events().count() as u64);
+        blocks.payload.extend(history.past_events().map(|past| u8::from(past.spares_slow_keys)));
+        blocks.flush_if_full(SPARING_FORFEITS)?;
+    }
+    blocks.flush(SPARING_FORFEITS)
+}
+
 /// Loads one block of `section`, strictly whatever the snapshot's label. Returns `false` if it contradicts the earlier
 /// sections.
 pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bool, DecodeError> {
@@ -108,6 +125,19 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
                 is_valid &= shard.keys.has_shares()
                     && is_possible
                     && shard.keys.installed.restore_caller_forfeits(policy, forfeited);
+            }
+        }
+        SPARING_ESCROW => {
+            is_valid &= shard.version() >= ShardVersion::V9 && shard.escrow.is_open() && from.byte()? == 1;
+            shard.escrow.spares_slow_keys = true;
+        }
+        SPARING_FORFEITS => {
+            while from.left() > 0 {
+                let policy = PolicyId(from.uint32("a policy ID")?);
+                let flags = (0..from.count(1)?).map(|_| Ok(from.flags(1, "a forfeit's flags")? == 1));
+                let flags = flags.collect::<Result<Vec<_>, DecodeError>>()?;
+                is_valid &= shard.version() >= ShardVersion::V9
+                    && shard.keys.installed.restore_sparing_forfeits(policy, &flags);
             }
         }
         ESCROW_POLICIES => {
@@ -161,5 +191,5 @@ fn get_escrow(from: &mut Reader<'_>) -> Result<Escrow, DecodeError> {
         return Err(DecodeError::OutOfBounds("the number of spans of lost grants"));
     }
     let lost = (0..count).map(|_| Ok((Stamp(from.int()?), Stamp(from.int()?)))).collect::<Result<_, _>>()?;
-    Ok(Escrow { expected, policies: None, lost })
+    Ok(Escrow { expected, lost, ..Escrow::default() })
 }

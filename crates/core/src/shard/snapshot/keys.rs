@@ -8,12 +8,13 @@
 //! | [`FINAL_KEYS`] | 5 | keys with a forfeited fraction of their own, or with totals that follow their charges |
 //! | [`CREDITED_KEYS`] | 6 | keys with credits, or with more than three final totals |
 //! | [`ORDERED_KEYS`] | 7 | keys whose credits, or whose many reservations, have changed at version 7 |
+//! | [`PERIOD_KEYS`] | 9 | keys with a period of their own, a count that is aside, or an override or a total of another plan |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::block::BlockWriter;
-use super::sections::{ANNOTATED_KEYS, CREDITED_KEYS, FINAL_KEYS, KEYS, ORDERED_KEYS, PLANNED_KEYS};
+use super::sections::{ANNOTATED_KEYS, CREDITED_KEYS, FINAL_KEYS, KEYS, ORDERED_KEYS, PERIOD_KEYS, PLANNED_KEYS};
 use crate::codec::state::{get_entry, put_entry};
 use crate::codec::{DecodeError, Reader};
 use crate::digest::{Digest, Sum};
@@ -75,7 +76,9 @@ impl<'a> KeyWriter<'a> {
     }
 
     fn section_of(&self, key: Key, entry: &Entry<'_>) -> u32 {
-        if entry.state.needs_version_7() {
+        if entry.state.needs_version_9() {
+            PERIOD_KEYS
+        } else if entry.state.needs_version_7() {
             ORDERED_KEYS
         } else if entry.state.needs_version_6() {
             CREDITED_KEYS
@@ -137,8 +140,9 @@ pub(super) fn read_key(
     if shard.keys.table().has(key) || key.policy > shard.keys.installed.highest() {
         return Ok(false);
     }
-    if entry.state.needs_version_7() != (section == ORDERED_KEYS)
-        || entry.state.needs_version_6() != (section >= CREDITED_KEYS)
+    if entry.state.needs_version_9() != (section == PERIOD_KEYS)
+        || (section < PERIOD_KEYS && entry.state.needs_version_7() != (section == ORDERED_KEYS))
+        || (section < ORDERED_KEYS && entry.state.needs_version_6() != (section == CREDITED_KEYS))
         || (section < CREDITED_KEYS && entry.state.needs_version_5() != (section == FINAL_KEYS))
     {
         return Ok(false);
@@ -161,6 +165,9 @@ pub(super) fn read_key(
         if !shard.keys.installed.policy_in(at, entry.generation).is_some_and(is_possible) {
             return Ok(false);
         }
+    }
+    if crate::planted!(RestoreSkipsPeriodKeys) && section == PERIOD_KEYS {
+        return Ok(true);
     }
     if section != KEYS {
         omitted.add(key, &entry);

@@ -14,8 +14,8 @@
 //! trailing field is an error. In formats 1 and 2, both are skipped.
 //!
 //! Format 4 leaves those sections as they are, so the first of them still says 3. It appends its version and its own
-//! sections, which lets release 0.2.0 verify a [backup](label_snapshot_for_backup). Formats 5 to 8 do the same for
-//! 0.3.0 to 0.6.0.
+//! sections, which lets release 0.2.0 verify a [backup](label_snapshot_for_backup). Formats 5 to 9 do the same for
+//! 0.3.0 to 0.7.0.
 //!
 //! The last block holds the digest. The reader recomputes it from the loaded state and fails if the two differ, so a
 //! truncated, corrupt or misassembled snapshot is always an error. Format version 1 used a different digest, so those

@@ -16,7 +16,8 @@ use super::sections::{
 };
 use super::sections::{
     ATTEMPTS, CORRECTIONS, CREDIT_OPTIONS, CREDIT_PAST_OPTIONS, CREDITED_KEYS, FINAL_OPTIONS, FINAL_PAST_OPTIONS, LAG,
-    LOWERED_CAPACITIES, MEMBER_SWEEP, ORDERED_KEYS, SCOPED_TIMELINES, TIMELINES, VERSION_6, VERSION_7, VERSION_8,
+    LOWERED_CAPACITIES, MEMBER_SWEEP, ORDERED_KEYS, PERIOD_KEYS, SCOPED_TIMELINES, SPARING_ESCROW, SPARING_FORFEITS,
+    TIMELINES, VERSION_6, VERSION_7, VERSION_8, VERSION_9,
 };
 use super::{escrow, idempotency, lineage, plans};
 use crate::codec::entry::get_lag;
@@ -67,7 +68,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=VERSION_8).contains(&section) {
+        if (HEAD..=PERIOD_KEYS).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -93,6 +94,8 @@ impl Restorer {
                     | CREDIT_OPTIONS
                     | VERSION_7
                     | VERSION_8
+                    | VERSION_9
+                    | SPARING_ESCROW
             );
             self.next_section = section + u32::from(is_single);
         }
@@ -138,19 +141,26 @@ impl Restorer {
                     }
                 }
             }
-            VERSION | LATER_VERSION | FINAL_VERSION | VERSION_6 | VERSION_7 | VERSION_8 => {
+            VERSION | LATER_VERSION | FINAL_VERSION | VERSION_6 | VERSION_7 | VERSION_8 | VERSION_9 => {
                 let number = from.uint()?;
                 shard.set_version(ShardVersion::from_stored(number).ok_or(DecodeError::Version(number))?);
             }
-            OPTIONS..=ESCROW | FORFEITED_FRACTIONS | ESCROW_POLICIES | CALLER_FORFEITS => {
+            OPTIONS..=ESCROW
+            | FORFEITED_FRACTIONS
+            | ESCROW_POLICIES
+            | CALLER_FORFEITS
+            | SPARING_ESCROW
+            | SPARING_FORFEITS => {
                 let payload = from.take(from.left())?;
                 if !escrow::read(shard, section, payload)? {
                     self.inconsistency = Some("invalid policy options or escrow");
                 }
             }
             PAST_OPTIONS | ANNOTATED_KEYS | LATER_PAST_OPTIONS | PLANNED_KEYS | PAST_FRACTIONS | FINAL_KEYS
-            | FINAL_PAST_OPTIONS | CREDIT_PAST_OPTIONS | CREDITED_KEYS | ORDERED_KEYS | LOWERED_CAPACITIES => {
+            | FINAL_PAST_OPTIONS | CREDIT_PAST_OPTIONS | CREDITED_KEYS | ORDERED_KEYS | LOWERED_CAPACITIES
+            | PERIOD_KEYS => {
                 let version = match section {
+                    VERSION_9.. => ShardVersion::V9,
                     VERSION_7.. => ShardVersion::V7,
                     VERSION_6.. => ShardVersion::V6,
                     FINAL_VERSION.. => ShardVersion::V5,

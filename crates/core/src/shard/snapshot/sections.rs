@@ -11,7 +11,7 @@ use crate::codec::{DecodeError, Reader, put_fixed, put_part};
 use crate::ids::{Index, PolicyId, Sequence, SessionId, ShardId};
 use crate::ring::HashRange;
 use crate::shard::Shard;
-use crate::shard::forfeit::generation::{NO_FORFEIT, PastGeneration};
+use crate::shard::forfeit::generation::PastGeneration;
 use crate::shard::history::PolicyHistory;
 use crate::shard::installed::InstalledPolicies;
 use crate::shard::keys::sweep::{Round, Sweep};
@@ -66,6 +66,10 @@ pub(super) const ATTEMPTS: u32 = 44;
 pub(super) const ORDERED_KEYS: u32 = 45;
 pub(super) const LOWERED_CAPACITIES: u32 = 46;
 pub(super) const VERSION_8: u32 = 47;
+pub(super) const VERSION_9: u32 = 48;
+pub(super) const SPARING_ESCROW: u32 = 49;
+pub(super) const SPARING_FORFEITS: u32 = 50;
+pub(super) const PERIOD_KEYS: u32 = 51;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {
@@ -137,13 +141,7 @@ pub(super) fn get_policies(from: &mut Reader<'_>) -> Result<Option<InstalledPoli
         let mut past = std::collections::VecDeque::new();
         for _ in 0..part.count(4)? {
             let (until, policy) = part.record(|part| Ok((Stamp(part.int()?), part.record(get_def)?)))?;
-            past.push_back(PastGeneration {
-                until,
-                policy,
-                forfeited: NO_FORFEIT,
-                fraction: Default::default(),
-                keys: 0,
-            });
+            past.push_back(PastGeneration::new(policy, until));
         }
         part.end_record()?;
         histories.push(PolicyHistory { generation, past, ..PolicyHistory::new(policy.id, void_before) });

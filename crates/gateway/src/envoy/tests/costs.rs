@@ -8,7 +8,7 @@ const POLICIES: &str = r#"policy = [
   { name = "window", algorithm = "fixed_window", limit = 10, window = "1m" },
   { name = "supplied", algorithm = "fixed_window", limit = 99, window = "1m", caller_limit = true },
   { name = "local", algorithm = "fixed_window", limit = 10, window = "1m", on_unavailable = "local", share = 1 },
-  { name = "watched", algorithm = "fixed_window", limit = 10, window = "1m", mode = "shadow", record_usage = true },
+  { name = "watched", algorithm = "fixed_window", limit = 10, window = "1m", mode = "shadow", record_usage = true, keep_usage = "6h" },
   { name = "blocks", algorithm = "fixed_window", limit = 10, window = "1m", block_for = "1h" },
   { name = "paced", algorithm = "leaky_bucket", queue = 5, rate = "1/m" },
   { name = "wallet", algorithm = "fixed_window", limit = 10, calendar = "month", record_usage = true, credits = true },

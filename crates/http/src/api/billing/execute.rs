@@ -29,6 +29,7 @@ pub(in crate::api) enum BillingCall {
     ListUsage { query: UsageQuery, page: Option<String> },
     GetUsage { policy: String, key: String },
     ChangeCredits { policy: String, change: CreditChange },
+    ImportCredits { policy: String, lots: Vec<CreditChange> },
     GetCredits { policy: String, key: String },
     ListCredits { policy: String, below: Option<i64>, with_lots: bool, page: Option<String> },
     Unblock { policy: String, key: String },
@@ -45,11 +46,36 @@ fn is_node_unready(error: &(dyn std::error::Error + 'static)) -> bool {
         || error.source().is_some_and(is_node_unready)
 }
 
+enum Failure {
+    Call(Error),
+    /// A call has succeeded, but not for all of its items.
+    Refused(Problem),
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::Call(error)
+    }
+}
+
+/// Returns the results of an import, or the problem that names the lots which were refused.
+fn all_added(results: Vec<Result<Credited, Error>>) -> Result<Vec<Credited>, Failure> {
+    let refused = Vec::from_iter(results.iter().enumerate().filter_map(|(at, it)| Some((at, it.as_ref().err()?))));
+    let Some((first, error)) = refused.first() else { return Ok(results.into_iter().flatten().collect()) };
+    let places = Vec::from_iter(refused.iter().map(|(at, _)| at.to_string())).join(", ");
+    let detail = format!("all lots were added but those at {places}; `lots[{first}]`: {error}");
+    Err(Failure::Refused(Problem::new(Problem::from(*error).code, detail)))
+}
+
 impl BillingCall {
     /// Makes the call, and returns the response's body. Calls `forget` after a change that may end a denial.
     pub(in crate::api) async fn execute(self, admin: &Admin, forget: Forget<'_>) -> Result<Value, Problem> {
         let names_plan = matches!(self, Self::ChangePlan { .. } | Self::SyncPlan { .. } | Self::Members { .. });
-        self.send(admin, forget).await.map(views::without_nulls).map_err(|error| {
+        self.send(admin, forget).await.map(views::without_nulls).map_err(|failure| {
+            let error = match failure {
+                Failure::Call(error) => error,
+                Failure::Refused(problem) => return problem,
+            };
             let mut problem = Problem::from(&error);
             problem.code = match error.kind() {
                 ErrorKind::NotFound if names_plan => Code::UnknownPlan,
@@ -62,7 +88,7 @@ impl BillingCall {
         })
     }
 
-    async fn send(self, admin: &Admin, forget: Forget<'_>) -> Result<Value, Error> {
+    async fn send(self, admin: &Admin, forget: Forget<'_>) -> Result<Value, Failure> {
         Ok(match self {
             Self::ChangePlan { change, warning } => {
                 let is_ordered = change.as_of.is_some();
@@ -113,11 +139,16 @@ impl BillingCall {
             }
             Self::ChangeCredits { policy, change } => {
                 let credited_key = change.units.is_some().then(|| change.key.clone());
-                let Credited { changed, units, balance, .. } = admin.credits_change(&policy, change).await?;
+                let credited = admin.credits_change(&policy, change).await?;
                 if let Some(key) = credited_key {
                     forget(&policy, &key);
                 }
-                json!({ "changed": changed, "units": units, "balance": balance })
+                views::credited(credited)
+            }
+            Self::ImportCredits { policy, lots } => {
+                let results = admin.credits_change_all(&policy, lots.clone()).await?;
+                lots.iter().for_each(|lot| forget(&policy, &lot.key));
+                json!({ "results": Value::from_iter(all_added(results)?.into_iter().map(views::credited)) })
             }
             Self::GetCredits { policy, key } => views::balance_and_lots(&admin.credits_get(&policy, &key).await?),
             Self::ListCredits { policy, below, with_lots, page } => {

@@ -5,6 +5,7 @@ use std::num::NonZero;
 use quorate_client::admin::{
     ErasedPolicy, Erasure, Explanation, KeyReport, KeyUsage, Plan, PlanChangeResult, RecentDenial,
 };
+use quorate_core::Credited;
 use quorate_core::{Assignment, CreditLot, DenialReason, KeyCredits, Override, ScheduledChange, Subscription};
 use serde_json::{Map, Value, json};
 
@@ -103,10 +104,15 @@ pub(super) fn plan_change(
     })
 }
 
+pub(super) fn credited(Credited { changed, units, balance, .. }: Credited) -> Value {
+    json!({ "changed": changed, "units": units, "balance": balance })
+}
+
 pub(super) fn key_override(policy: &str, value: &Override) -> Value {
     let mut row = numbers(value);
     row["policy"] = policy.into();
     row["key"] = value.key.as_str().into();
+    row["plan"] = value.plan.as_deref().into();
     row["expires_at_ms"] = value.until.map(|until| until.0 / 1_000).into();
     row["reason"] = (!value.reason.is_empty()).then_some(value.reason.as_str()).into();
     row
@@ -122,7 +128,7 @@ pub(super) fn explanation(explanation: &Explanation) -> Value {
 }
 
 fn report(report: &KeyReport) -> Value {
-    let is_limited = !report.unlimited;
+    let (is_limited, is_suspended) = (!report.unlimited, report.override_in_force != report.key_override);
     let assignment = report.assignment.as_ref();
     json!({
         "policy": report.def.name,
@@ -130,6 +136,7 @@ fn report(report: &KeyReport) -> Value {
         "plan": assignment.map(|it| &*it.plan),
         "anchor": assignment.and_then(|it| it.anchor).map(|anchor| anchor.to_string()),
         "override": report.key_override.as_ref().map(|value| key_override(&report.def.name, value)),
+        "override_in_force": report.override_in_force.as_ref().filter(|_| is_suspended).map(numbers),
         "has_state": report.has_state,
         "limit": is_limited.then_some(report.limit),
         "remaining": is_limited.then_some(report.remaining),

@@ -36,8 +36,7 @@ async fn plan_applies_at_once_and_can_end_with_its_period() {
     assert_eq!(ok(&api, "plans/members", &json!({ "plan": "pro" })).await["members"][0]["scheduled"], scheduled);
     assert_eq!(ok(&api, "plans/unschedule", &key).await, json!({ "previous": pro }));
     assert_eq!(ok(&api, "plans/members", &json!({})).await["members"], json!([pro]));
-    let ended = ok(&api, "plans/unassign", &key).await;
-    assert_eq!((&ended["previous"], &ended["warnings"][0]["code"]), (&pro, &json!("usage_moved")));
+    assert_eq!(ok(&api, "plans/unassign", &key).await, json!({ "previous": pro }));
     assert_eq!(charge(&api, "monthly", 1).await, 429);
 }
 
@@ -127,6 +126,29 @@ async fn lot_is_added_once_and_a_void_takes_its_rest() {
     assert_eq!(part, json!({ "changed": true, "units": 2, "balance": 5 }));
     let voided = ok(&api, "credits/void", &json!({ "policy": "wallet", "key": "acme", "id": "order" })).await;
     assert_eq!(voided, json!({ "changed": true, "units": 5, "balance": 0 }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn import_adds_each_lot_once_and_names_a_refused_one() {
+    let (_, api) = start();
+    let lot = |key, units| json!({ "key": key, "id": "gift", "units": units });
+    let import = json!({ "policy": "wallet", "lots": [lot("acme", 4), lot("acme", 4)] });
+    let results =
+        [(true, 4), (false, 0)].map(|(changed, units)| json!({ "changed": changed, "units": units, "balance": 4 }));
+    assert_eq!(ok(&api, "credits/import", &import).await, json!({ "results": results }));
+    let import = json!({ "policy": "wallet", "lots": [lot("acme", 5), lot("globex", 6)] });
+    assert_eq!(call(&api, "credits/import", &import).await.outcome(), (409, "not_applicable"));
+    assert_eq!(ok(&api, "credits/get", &json!({ "policy": "wallet", "key": "globex" })).await["balance"], 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn recorded_usage_is_reset_only_with_force() {
+    let (_, api) = start();
+    assert_eq!(charge(&api, "monthly", 10).await, 200);
+    let mut reset = json!({ "policy": "monthly", "key": "acme" });
+    assert_eq!(call(&api, "reset", &reset).await.outcome(), (409, "needs_force"));
+    reset["force"] = true.into();
+    assert_eq!(ok(&api, "reset", &reset).await["cleared"], 10);
 }
 
 #[tokio::test(start_paused = true)]

@@ -56,6 +56,7 @@ algorithm = "fixed_window"
 limit = 0
 window = "1h"
 record_usage = true
+keep_usage = "9d"
 credits = true
 
 [[policy]]

@@ -8,18 +8,18 @@
 //! Only the leader's check is authoritative. The first one serves dry runs, and names a leader that is too old to
 //! decode the command.
 
-use quorate_core::NodeId;
+use quorate_core::{NodeId, PolicyDef};
 use quorate_proto::v1::{self, versions_server};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Request, Response, Status};
 
-use super::change::unfinished;
+use super::change::{put_policies, unfinished};
 use super::members::commit_idempotent;
 use super::status::query_status;
 use super::{Admin, Cluster};
 use crate::auth::Action;
 use crate::caps;
-use crate::control::ControlCommand;
+use crate::control::{ControlCommand, ControlState, Feature, PutPolicies};
 use crate::services::timeout::handler_timeout;
 
 #[tonic::async_trait]
@@ -45,6 +45,15 @@ impl<C: Cluster> versions_server::Versions for Admin<C> {
             let ready = state.ensure_nodes_support(version, &nodes);
             ready.map_err(|error| Status::failed_precondition(error.to_string()))?;
         }
+        let completed = if version < Feature::RETENTION.version() { Vec::new() } else { with_defaults(&state) };
+        // Every node knows these fields, and a raise before them could leave a cluster that never gets them.
+        if !dry_run && !completed.is_empty() {
+            let (expected_version, at) = (Some(state.policy_defs().version()), self.cluster.now());
+            let put = PutPolicies { expected_version, at, ..PutPolicies::new(&completed) };
+            let message = "the default final_after and keep_usage".to_owned();
+            let entry = self.entry(&request, Action::PolicyApply, String::new(), message);
+            put_policies(&*self.cluster, put, entry, deadline.saturating_duration_since(Instant::now())).await?;
+        }
         if !dry_run && version > previous_version {
             let detail = format!("from version {previous_version} to {version}");
             let pending = self.pending_entry(&request, Action::ClusterUpgrade, state.name.clone(), detail);
@@ -55,8 +64,15 @@ impl<C: Cluster> versions_server::Versions for Admin<C> {
         } else if !dry_run {
             wait_until_applied(&*self.cluster, version, deadline).await?;
         }
-        Ok(self.respond(v1::ClusterUpgradeResponse { previous_version, version }))
+        let completed_policies = completed.into_iter().map(|policy| policy.name).collect();
+        Ok(self.respond(v1::ClusterUpgradeResponse { previous_version, version, completed_policies }))
     }
+}
+
+/// Returns the policies that were stored without `final_after` or `keep_usage`, with the defaults.
+fn with_defaults(state: &ControlState) -> Vec<PolicyDef> {
+    let completed = |stored: &PolicyDef| Some(stored.clone().with_any_retention()).filter(|new| new != stored);
+    state.policy_defs().iter().filter_map(completed).collect()
 }
 
 /// Waits until every reachable node has applied `version`, so that the caller can use its features through any of them.

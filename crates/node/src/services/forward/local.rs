@@ -52,6 +52,8 @@ impl Forwarder {
             Call::Usage(request) => leader()?.list_usage(&request).await,
             Call::KeyUsage(request) => leader()?.get_usage(&request).await,
             Call::Credit(request) => leader()?.change_credits(&request).await,
+            Call::CreditAll(request) => leader()?.change_all_credits(&request).await,
+            Call::Wallets(request) => leader()?.read_wallets(&request).await,
             Call::KeyCredits(request) => leader()?.get_credits(&request).await,
             Call::Balances(request) => leader()?.list_credits(&request).await,
             Call::Export(request) => leader()?.export_credits(&request).await,

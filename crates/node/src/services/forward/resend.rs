@@ -11,7 +11,7 @@ use prost::Message;
 use quorate_core::reasons::Reason;
 use quorate_core::{Answer, IdempotencyKey, Micros, RecordOptions, Retention, ShardCommand};
 use quorate_proto::convert::refusal_to_wire;
-use quorate_proto::trailers;
+use quorate_proto::{trailers, v1};
 use sha2::{Digest as _, Sha256};
 use tonic::{Request, Response, Status};
 
@@ -119,7 +119,12 @@ impl ShardLeader<'_> {
     fn protect(&self, command: &ShardCommand, is_stored: bool) -> ShardCommand {
         let (policy, key) = command.keys().next().expect("a change has a key");
         let hash = Sha256::new_with_prefix(&self.request.change_id).chain_update(policy.0.to_be_bytes());
-        let hash = hash.chain_update(key.ring.to_be_bytes()).chain_update(key.table.to_be_bytes()).finalize();
+        let mut hash = hash.chain_update(key.ring.to_be_bytes()).chain_update(key.table.to_be_bytes());
+        // One call may change several lots of a key.
+        if let ShardCommand::Credit(credit) = command {
+            hash.update(v1::CreditsChangeRequest::new("", credit.change.clone()).encode_to_vec());
+        }
+        let hash = hash.finalize();
         let record = IdempotencyKey::new(std::array::from_fn(|at| hash[at]), [0; 16], Retention::key_for(CHANGE_TTL));
         let mut options = RecordOptions::new(OWNER);
         options.transient = !is_stored;

@@ -127,7 +127,10 @@ impl ServiceCall {
 
     fn change_request(&self, call: v1::keys_call::Call) -> v1::KeysCall {
         let (change_id, is_resend) = (self.attempt.id.clone(), self.attempt.is_resend);
-        debug_assert!(!change_id.is_empty() || matches!(call, v1::keys_call::Call::Revision(_)), "use `handle_change`");
+        debug_assert!(
+            !change_id.is_empty() || matches!(call, v1::keys_call::Call::Revision(_) | v1::keys_call::Call::Wallets(_)),
+            "use `handle_change`"
+        );
         v1::KeysCall { patterns: self.access.scope().patterns(), change_id, is_resend, ..self.request(call) }
     }
 

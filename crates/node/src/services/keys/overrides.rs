@@ -13,7 +13,7 @@ use super::batch::{Audited, Batch, all_or_error};
 use super::invalid;
 use super::paging::Remaining;
 use crate::auth::{Action, Permission};
-use crate::control::ControlState;
+use crate::control::{ControlState, Feature};
 use crate::services::forward::policy_named;
 use crate::services::forward::{Changed, Served, ServiceCall, ShardLeader};
 use crate::services::node_command::range_to_wire;
@@ -28,7 +28,12 @@ impl Batch for v1::OverrideSetRequest {
 
     fn part(&self, indexes: &[usize]) -> keys_call::Call {
         let overrides = indexes.iter().map(|at| self.overrides[*at].clone()).collect();
-        keys_call::Call::Overrides(v1::OverrideSetRequest { overrides, top_up: self.top_up, dry_run: self.dry_run })
+        keys_call::Call::Overrides(v1::OverrideSetRequest {
+            overrides,
+            top_up: self.top_up,
+            dry_run: self.dry_run,
+            ..Self::default()
+        })
     }
 
     fn outcome(reply: &v1::KeysReply, nth: usize) -> Option<Result<v1::OverrideChange, &v1::Error>> {
@@ -42,7 +47,7 @@ impl ServiceCall {
         self,
         request: v1::OverrideSetRequest,
     ) -> Result<v1::OverrideSetResponse, Status> {
-        self.write_overrides(request, Action::OverrideSet, validate).await
+        self.write_overrides(request.merged(), Action::OverrideSet, validate).await
     }
 
     pub(super) async fn remove_overrides(
@@ -169,6 +174,10 @@ impl ShardLeader<'_> {
 }
 
 fn validate(state: &ControlState, wire: &v1::KeyOverride) -> Result<(), Status> {
+    if wire.plan.is_some() {
+        let allowed = Feature::OVERRIDE_PLANS.ensure_allowed(state.cluster_version);
+        allowed.map_err(|disabled| Status::failed_precondition(disabled.to_string()))?;
+    }
     check_override(state.policy_defs(), wire)
 }
 
@@ -180,6 +189,7 @@ fn describe(wire: &v1::KeyOverride, now: Stamp) -> String {
     let whole_seconds = |us: i64| Micros((us + 500_000).max(0) / 1_000_000 * 1_000_000);
     let lifetime = wire.lifetime_us.or(value.until.map(|until| until.0 - now.0));
     parts.extend(lifetime.map(|us| format!("ends in {}", whole_seconds(us))));
+    parts.extend(value.plan.as_ref().map(|plan| format!("plan = {plan:?}")));
     parts.extend((!value.reason.is_empty()).then(|| format!("reason: {}", value.reason)));
     parts.join(", ")
 }

@@ -42,6 +42,25 @@ impl From<&Answer> for v1::ResetResponse {
     }
 }
 
+#[doc(hidden)]
+impl v1::OverrideSetRequest {
+    /// Returns the request that sets `overrides`.
+    pub fn of(overrides: Vec<v1::KeyOverride>, top_up: bool, dry_run: bool) -> Self {
+        let request = Self { top_up, dry_run, ..Self::default() };
+        match overrides.iter().any(|wire| wire.plan.is_some()) {
+            true => Self { overrides_with_plans: overrides, ..request },
+            false => Self { overrides, ..request },
+        }
+    }
+
+    /// Returns the request with all of its overrides in `overrides`.
+    #[must_use]
+    pub fn merged(mut self) -> Self {
+        self.overrides.append(&mut self.overrides_with_plans);
+        self
+    }
+}
+
 /// A leader removes the overrides that have no numbers.
 #[doc(hidden)]
 impl From<v1::OverrideRemoveRequest> for v1::OverrideSetRequest {

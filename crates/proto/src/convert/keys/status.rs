@@ -39,6 +39,7 @@ pub fn refused(reason: &str, message: impl Into<String>) -> Status {
 /// Converts a shard's final refusal to a status.
 pub fn refusal(error: &v1::Error) -> Status {
     let code = match error.code() {
+        _ if error.reason == trailers::NEEDS_FORCE => return refused(&error.reason, &error.message),
         ErrorCode::Invalid | ErrorCode::CostAboveMax => Code::InvalidArgument,
         ErrorCode::UnknownPolicy => Code::NotFound,
         ErrorCode::Forbidden => Code::PermissionDenied,

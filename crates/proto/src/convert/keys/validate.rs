@@ -145,6 +145,19 @@ pub fn credit_change(request: &v1::CreditsChangeRequest) -> Result<CreditChange,
     change.problem().map_or(Ok(change), |problem| Err(invalid(problem)))
 }
 
+/// Like [`credit_change`], for all changes of a request.
+pub fn credit_changes(request: &v1::CreditsChangeAllRequest) -> Result<Vec<CreditChange>, Status> {
+    check_count(request.changes.len(), "lots")?;
+    let placed = |at, status: Status| invalid(format!("change {at}: {}", status.message()));
+    (request.changes.iter().enumerate()).map(|(at, wire)| credit_change(wire).map_err(|it| placed(at, it))).collect()
+}
+
+/// Fails unless there are 1 to [`KEYS_PER_CALL`] keys, and none is too long.
+pub fn check_keys(keys: &[String]) -> Result<(), Status> {
+    check_count(keys.len(), "keys")?;
+    keys.iter().try_for_each(|key| check_key(key))
+}
+
 fn check_count(count: usize, noun: &str) -> Result<(), Status> {
     if !(1..=KEYS_PER_CALL).contains(&count) {
         return Err(invalid(format!("the request has {count} {noun}; send 1 to {KEYS_PER_CALL}")));

@@ -82,7 +82,11 @@ fn roles_for_call(path: &str) -> &'static str {
     match call.split_once('/').expect("a path has a service and a method") {
         ("Checks", "Frames" | "Check") | ("Topology", "Watch") => ANY,
         ("Limits", "Authenticate" | "Check") | ("Requests", "Check") | ("LimitsBatches", "Run") => ANY_AND_BILLING,
-        ("Plans", "Assign" | "Unassign" | "Change" | "Revision" | "Sync" | "CreditsChange" | "CreditsRecovery")
+        (
+            "Plans",
+            "Assign" | "Unassign" | "Change" | "Revision" | "Sync" | "CreditsChange" | "CreditsChangeAll"
+            | "CreditsRecovery",
+        )
         | ("Keys", "Erase" | "OverrideSet" | "OverrideRemove") => MANAGES_KEYS,
         ("Plans", "List" | "Members" | "UsageList" | "UsageGet" | "CreditsGet" | "CreditsList" | "CreditsExport")
         | ("Keys", "OverrideList" | "Explain") => READS_USAGE,
@@ -156,7 +160,13 @@ fn commands(policy: u32) -> Vec<(String, v1::Frame, &'static str)> {
             "settle" => (frame_of(Operation::Settle(settle.clone())), CHECKS),
             "adjust" => (adjust(1), CHECKS),
             "reset" => (
-                frame_of(Operation::Reset(v1::Reset { policy, key: key(), report: false, report_total: false })),
+                frame_of(Operation::Reset(v1::Reset {
+                    policy,
+                    key: key(),
+                    report: false,
+                    report_total: false,
+                    force: false,
+                })),
                 OPERATES,
             ),
             "open_session" => (frame_of(Operation::OpenSession(v1::OpenSession {})), ANY),

@@ -70,7 +70,7 @@ impl Model {
             }
             let seen = key.reference.with_limit(callers);
             let needed = seen.with_floor(cost.get(), floor);
-            let (mode, granted) = (seen.mode(policy.mode), seen.grants(needed, max_delay));
+            let (mode, granted) = (seen.mode_for(policy.mode, cost.get()), seen.grants(needed, max_delay));
             let granted = key.prepaid.as_ref().map_or(granted, |it| it.meter.denial(cost.get(), floor).is_none());
             let delay = seen.delay(cost.get()).and_then(|delay| i64::try_from(delay).ok());
             if let Some(block_for) = policy.block_for.filter(|_| mode == Mode::Enforce && !check.peek) {

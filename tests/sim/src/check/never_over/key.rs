@@ -103,7 +103,15 @@ mod tests {
     fn forfeit_that_is_too_small_leaves_no_room_for_later_grants() {
         let mut key = KeyState::new(Key::new(Rule::FixedWindow { limit: 5, window: 60 }), Some(ShardVersion::NEWEST));
         assert!(key.add_lost_grant(1, 3));
-        key.forfeit(2, Escrow { size: quorate_core::Portion::Units(2), is_per_key: true, has_caller_limits: false });
+        key.forfeit(
+            2,
+            Escrow {
+                size: quorate_core::Portion::Units(2),
+                is_per_key: true,
+                has_caller_limits: false,
+                spares_slow_keys: true,
+            },
+        );
         assert!(key.reference.grants(3, None) && !key.has_room_for(3) && key.has_room_for(2));
         assert!(!key.add_lost_grant(3, 3));
     }

@@ -33,7 +33,6 @@ use quorate_law::{Key, Time};
 use self::model::Model;
 pub use self::prepaid::Prepaid;
 use super::replay::Replay;
-use super::totals::rows::merge;
 use super::whole::{Full, Whole};
 use super::{CheckResult, KeySpace, true_waits};
 use crate::common::coverage::{Coverage, Fault};
@@ -197,11 +196,10 @@ impl ModelResults {
     /// Compares the totals and the last lots of each prepaid account with the model, unless a call may have taken effect later.
     pub fn check_wallets(&self, accounts: &[Account], key_space: &KeySpace) -> CheckResult {
         let known = accounts.iter().filter(|account| !account.answers().any(|told| matches!(told, Told::Unknown(_))));
-        for account @ Account { policy, key, steps } in known {
-            let Some(Step { credits: Some(credits), .. }) = steps.last() else { continue };
-            let rows = account.steps_since_erasure().iter().try_fold(Vec::new(), |rows, step| merge(&rows, &step.rows));
+        for Account { policy, key, steps } in known {
+            let Some(Step { credits: Some(credits), rows, .. }) = steps.last() else { continue };
             let found = match key_space.fingerprint(policy, key).and_then(|(_, key)| self.wallets.get(&key)) {
-                Some(prepaid) => rows.and_then(|rows| prepaid.compare(&rows, credits)),
+                Some(prepaid) => prepaid.compare(rows, credits),
                 None => Err("no log has its acknowledged lots".to_owned()),
             };
             found.map_err(|problem| format!("{key} under {policy}: {problem}"))?;

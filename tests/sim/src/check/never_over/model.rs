@@ -3,10 +3,10 @@
 use std::collections::{HashMap, HashSet};
 
 use quorate_core::{
-    Charge, Check, CheckKind, Cost, Erase, Fingerprint, Limit, LimitOptions, Mode, PolicyDef, PolicyDefs, PolicyId,
-    Position, Receipt, ShardCommand, ShardVersion,
+    Assign, Charge, Check, CheckKind, Cost, Erase, Fingerprint, Limit, LimitOptions, Mode, Override, PolicyDef,
+    PolicyDefs, PolicyId, Position, Receipt, ScheduledChange, ShardCommand, ShardVersion, Stamp, Subscription,
 };
-use quorate_law::{Key, Rule, Time};
+use quorate_law::{Key, Rule, Subscriber, Time};
 
 use super::decision::Request;
 use super::key::KeyState;
@@ -74,6 +74,9 @@ impl Model {
             for key in self.keys.values_mut().chain(self.defaults.values_mut()) {
                 key.update(|key| key.pass(self.now));
                 key.update(|key| key.upgrade(version));
+                if let Some(prepaid) = &mut key.prepaid {
+                    prepaid.upgrade(version, self.now);
+                }
             }
         }
     }
@@ -114,7 +117,8 @@ impl Model {
                 }
             }
             ShardCommand::Reset { policy, key } => {
-                self.key(*policy, *key, now).into_iter().for_each(|key| key.give_back(Key::reset))
+                let is_forced = matches!(operation, Some(ShardCommand::Clear { force: true, .. }));
+                self.reset(*policy, *key, is_forced);
             }
             ShardCommand::OpenNextSession | ShardCommand::OpenSession | ShardCommand::CloseSession(_) => {}
             // The replay lists the policies that these commands put in force, with their options.
@@ -123,6 +127,53 @@ impl Model {
             other => return Err(format!("the reference model does not know {other:?}")),
         }
         Ok(Ok(()))
+    }
+
+    /// Resets a key, unless that would clear a recorded total without being forced.
+    fn reset(&mut self, policy: PolicyId, key: Fingerprint, is_forced: bool) {
+        let (is_guarded, coverage) = (self.version().rules().guarded_resets && !is_forced, self.coverage.clone());
+        let Some(key) = self.key(policy, key, self.now) else { return };
+        if is_guarded && key.total.as_ref().is_some_and(|total| total.own.used() > Some(0)) {
+            return coverage.count(Fault::ResetRefused);
+        }
+        key.give_back(Key::reset);
+    }
+
+    fn version(&self) -> ShardVersion {
+        self.version.unwrap_or(ShardVersion::FIRST)
+    }
+
+    /// Gives a key of [`PLANNED`] the assignment of `change`, which is immediate.
+    fn assign(&mut self, change: &Assign) {
+        let (set, now, coverage) = (self.set.clone(), self.now, self.coverage.clone());
+        let planned = || set.iter().filter(|policy| PLANNED.contains(&policy.name.as_str()));
+        let (mut present, mut kept) = (None, None);
+        for policy in planned() {
+            let Some(key) = self.key(policy.id, change.fingerprint_under(policy.id), now) else { continue };
+            present = present.or(key.reference.assignment().cloned());
+            kept = kept.or(key.reference.kept_anchor());
+        }
+        let subscriber = Subscriber(Subscription::new(change.key(), present));
+        let meant = match self.version().rules().lasting_periods {
+            true => subscriber.with_kept_anchor(change.change(), kept).assignment().cloned(),
+            false => change.assignment(),
+        };
+        if meant == subscriber.0.assignment {
+            return;
+        }
+        coverage.add(Fault::AnchorKept, (meant != change.assignment()).into());
+        let due = ScheduledChange::new(Stamp(now as i64), meant);
+        for policy in planned() {
+            let Some(key) = self.key(policy.id, change.fingerprint_under(policy.id), now) else { continue };
+            let had_usage = key.reference.has_state();
+            let has_ended = key.update(|key| key.change_plan(&due, policy, set.as_slice(), change.tops_up()));
+            coverage.add(Fault::AnchorStartedPeriod, (had_usage && has_ended).into());
+            coverage
+                .add(Fault::PeriodOutlastedPlan, (due.assignment.is_none() && key.reference.has_own_period()).into());
+            let [whole, part] =
+                [key.reference.whole_override(), key.reference.overridden()].map(|it| it.map(Override::settings));
+            coverage.add(Fault::OverrideSuspended, (whole != part).into());
+        }
     }
 
     /// Executes the part of `operation` that its stand-in lacks. Returns `false` if the shard must refuse it.
@@ -192,10 +243,7 @@ impl Model {
                 if assignment.as_ref().is_some_and(|new| !set.plans().contains(&*new.plan)) {
                     return false;
                 }
-                for policy in set.iter().filter(|policy| PLANNED.contains(&policy.name.as_str())) {
-                    let Some(key) = self.key(policy.id, change.fingerprint_under(policy.id), now) else { continue };
-                    key.update(|key| key.assign(assignment.clone(), policy, change.tops_up()));
-                }
+                self.assign(change);
                 for policy in set.iter().filter(|policy| !policy.plans.is_empty()) {
                     if let Some(prepaid) = self.prepaid(policy.id, change.fingerprint_under(policy.id)) {
                         prepaid.change_plan(change.change(), now);
@@ -402,10 +450,12 @@ impl Model {
 
     /// Returns the state of a key, advanced to `now`.
     pub(super) fn key(&mut self, policy: PolicyId, key: Fingerprint, now: Time) -> Option<&mut KeyState> {
-        let rule = Model::rule(&self.set, policy)?;
-        let is_metered = self.set.get(policy).is_some_and(|policy| policy.name == METERED);
-        let new =
-            || KeyState::new(if is_metered { Key::new(rule).with_totals() } else { Key::new(rule) }, self.version);
+        let (def, version) = (self.set.get(policy)?, self.version());
+        let is_metered = def.name == METERED;
+        let new = || {
+            let key = Key::under(def, version);
+            KeyState::new(if is_metered { key.with_totals() } else { key }, self.version)
+        };
         let unused = || self.defaults.get(&policy).cloned().unwrap_or_else(new);
         let key = self.keys.entry((policy, key)).or_insert_with(unused);
         if key.reference.override_end().is_some_and(|end| end <= now) {
@@ -417,7 +467,7 @@ impl Model {
             key.total.get_or_insert_with(|| Total::of(&mut key.reference));
         }
         if let Some(policy) = self.set.get(policy).filter(|policy| policy.credits) {
-            key.prepaid.get_or_insert_with(|| Box::new(Prepaid::new(policy))).pass(now);
+            key.prepaid.get_or_insert_with(|| Box::new(Prepaid::new(policy, version))).pass(now);
         }
         if is_used_quota && key.reference.is_new() {
             self.coverage.count(Fault::CalendarWindowEnded);
@@ -474,7 +524,7 @@ impl Model {
         };
         let Some(key) = self.key(charge.policy, charge.key, self.now) else { return };
         let changed = if let Some(total) = &mut key.total {
-            total.correct(&mut key.reference, &open, units, usual)
+            total.correct(&mut key.reference, &open, (units, now), usual)
         } else {
             let before = key.reference.clone();
             key.update(usual);

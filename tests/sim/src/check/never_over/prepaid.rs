@@ -3,8 +3,8 @@
 
 use std::collections::HashMap;
 
-use quorate_core::{ChangeTime, PlanChange, PlanSync, PolicyDef, Position, Revision, Stamp, caps};
-use quorate_law::{Charge, Meter, Subscriber, Time};
+use quorate_core::{ChangeTime, PlanChange, PlanSync, PolicyDef, Position, Revision, ShardVersion, Stamp};
+use quorate_law::{Charge, Meter, Subscriber, Time, Total};
 use quorate_proto::v1::{KeyCredits, WindowUsage};
 
 use crate::check::CheckResult;
@@ -14,6 +14,8 @@ use crate::common::coverage::{Coverage, Fault};
 #[derive(Clone, Debug)]
 pub struct Prepaid {
     pub(super) meter: Meter,
+    policy: PolicyDef,
+    version: ShardVersion,
     subscriber: Subscriber,
     /// Whether the pending change of the plan comes from a sync.
     is_synced: bool,
@@ -23,17 +25,14 @@ pub struct Prepaid {
     open: HashMap<Position, Charge>,
 }
 
-/// Returns `policy` with `keep_usage`, so that the model also has the totals that the key has dropped.
-fn keeping_totals(policy: &PolicyDef) -> PolicyDef {
-    let mut policy = policy.clone();
-    policy.keep_usage = Some(caps::ENDED_WINDOW_TTL);
-    policy
-}
-
 impl Prepaid {
-    pub(super) fn new(policy: &PolicyDef) -> Prepaid {
+    pub(super) fn new(policy: &PolicyDef, version: ShardVersion) -> Prepaid {
+        let mut meter = Meter::new(policy);
+        meter.set_version(version);
         Prepaid {
-            meter: Meter::new(&keeping_totals(policy)),
+            meter,
+            policy: policy.clone(),
+            version,
             subscriber: Subscriber::new(""),
             is_synced: false,
             revisions: Vec::new(),
@@ -42,19 +41,32 @@ impl Prepaid {
     }
 
     pub(super) fn change_policy(&mut self, policy: &PolicyDef) {
-        self.meter.change_policy(&keeping_totals(policy));
+        self.meter.change_policy(policy);
+        self.policy = policy.clone();
+    }
+
+    /// Follows the rules of `version` from `now` on.
+    pub(super) fn upgrade(&mut self, version: ShardVersion, now: Time) {
+        self.pass(now);
+        self.meter.set_version(version);
+        self.version = version;
     }
 
     /// Advances to `now`, through a scheduled change that is due.
     pub(super) fn pass(&mut self, now: Time) {
         if let Some(due) = self.subscriber.take_due(Stamp(now as i64)) {
-            if self.is_synced { self.meter.sync_plan(&due) } else { self.meter.change_plan(&due) }
+            let all = std::slice::from_ref(&self.policy);
+            if self.is_synced { self.meter.sync_plan(&due, all) } else { self.meter.change_plan(&due, all) }
         }
         self.meter.pass(now);
     }
 
     /// Accepts `change`. The plans must name no other policy with a calendar.
     pub(super) fn change_plan(&mut self, change: &PlanChange, now: Time) {
+        let change = &match self.version.rules().lasting_periods {
+            true => self.subscriber.with_kept_anchor(change, self.meter.key().kept_anchor()),
+            false => change.clone(),
+        };
         let is_immediate = match change.at {
             ChangeTime::At { instant, .. } => Time::from(instant.0) <= now,
             at => at == ChangeTime::Now,
@@ -71,7 +83,7 @@ impl Prepaid {
         }
         self.subscriber.0.key = key.into();
         self.is_synced = true;
-        for change in self.subscriber.changes_of(sync, Stamp(now as i64)) {
+        for change in self.subscriber.changes_of(sync, Stamp(now as i64), self.meter.key().kept_anchor()) {
             self.request(&change, now);
         }
     }
@@ -122,11 +134,13 @@ impl Prepaid {
     }
 
     /// Compares the model with reads that followed the key's last change, in all that time alone does not alter.
-    /// `rows` include the totals that the key has dropped.
     pub(super) fn compare(&self, rows: &[WindowUsage], credits: &KeyCredits) -> CheckResult {
         let totals = self.meter.totals();
         let expected = totals.iter().filter(|it| it.used > 0).map(|it| (it.used as u64, Some(it.from_credits)));
         let has_totals = rows.iter().filter(|it| it.used > 0).map(|it| (it.used, it.from_credits)).eq(expected);
+
+        let has_plan = |(total, row): (&Total, &WindowUsage)| total.plan.as_deref().unwrap_or_default() == row.plan;
+        let has_totals = has_totals && totals[..totals.len() - 1].iter().zip(rows).all(has_plan);
 
         let lots = self.meter.wallet().lots();
         let expected = lots.iter().map(|it| (&it.id, it.left + it.lost, it.expires, it.voided_at));

@@ -8,7 +8,7 @@
 //! - A scheduled change takes effect at its instant, and outlasts a change that changes nothing.
 //! - An erasure leaves no total and no plan, and corrections of earlier charges do nothing.
 
-pub(super) mod rows;
+mod rows;
 mod terms;
 
 use std::collections::BTreeMap;
@@ -87,7 +87,8 @@ fn loss(row: &WindowUsage, later: &[WindowUsage]) -> i64 {
 
 impl Audit {
     fn check_step(&mut self, policy: &str, number: usize, step: &Step) -> CheckResult {
-        let rows = rows::merge(&self.rows, &step.rows)?;
+        rows::check_final(&self.rows, &step.rows)?;
+        let rows = step.rows.clone();
         let running = rows::check_times(policy, &rows)?;
         if !step.told.iter().any(|told| matches!(told, Told::Subscribed(..) | Told::Synced(..))) {
             let over = &rows[..rows.len() - 1];

@@ -6,27 +6,17 @@ use crate::check::CheckResult;
 use crate::workload::billing::Step;
 use crate::workload::billing::policies::{BILLED, CLOSING_ROWS, PREPAID, TOPPED_UP};
 
-/// The number of final windows that a key keeps.
-pub(in crate::check) const FINAL_ROWS: usize = 3;
-
 /// Returns whether `later` is the final `row`, which can change only in that a lot pays what it owes.
 fn is_unchanged(row: &WindowUsage, later: &WindowUsage) -> bool {
     later.owed <= row.owed && *row == WindowUsage { owed: row.owed, ..later.clone() }
 }
 
-/// Returns `read`, preceded by the rows of `known` that the key has dropped. Fails if a final row has changed or was
-/// dropped early.
-pub(in crate::check) fn merge(known: &[WindowUsage], read: &[WindowUsage]) -> Result<Vec<WindowUsage>, String> {
-    let is_full = read.iter().filter(|row| row.ended).count() == FINAL_ROWS;
-    let mut rows = Vec::new();
-    for row in known.iter().filter(|row| row.ended && !read.iter().any(|later| is_unchanged(row, later))) {
-        if !is_full || row.end_us > read[0].start_us {
-            return Err(format!("the final row {row:?} has changed or is gone"));
-        }
-        rows.push(row.clone());
+/// Checks that `read` has each final row of `known` unchanged. No run is so long that a key may drop one.
+pub(super) fn check_final(known: &[WindowUsage], read: &[WindowUsage]) -> CheckResult {
+    match known.iter().find(|row| row.ended && !read.iter().any(|later| is_unchanged(row, later))) {
+        Some(row) => Err(format!("the final row {row:?} has changed or is gone")),
+        None => Ok(()),
     }
-    rows.extend_from_slice(read);
-    Ok(rows)
 }
 
 /// Checks that `rows` do not overlap, and become final in time. Returns the running one, which contains the shard's time.

@@ -202,12 +202,26 @@ impl Operator {
     }
 
     async fn reset(&mut self, account: &Account) -> Told {
+        let force = !self.door.one_in(4);
         let cleared = if self.door.one_in(3) {
-            let request = v1::ResetRequest { policy: account.policy.to_owned(), key: account.key.clone() };
-            let reset = move |to: Attempt| async move { to.node.keys().reset(to.request(request)).await };
-            self.door.attempt(CLIENT_TIMEOUT, false, reset).await.map(|response| response.into_inner().cleared())
+            let request = v1::ResetRequest { policy: account.policy.to_owned(), key: account.key.clone(), force };
+            let reset = move |to: Attempt| async move {
+                match to.node.keys().reset(to.request(request)).await {
+                    Ok(response) => Ok(response.into_inner().cleared()),
+                    Err(status) => Outcome::refused(status, trailers::NEEDS_FORCE).map(|_| 0),
+                }
+            };
+            self.door.attempt(CLIENT_TIMEOUT, false, reset).await
         } else {
-            match self.door.client.reset(account.policy, &account.key).deadline(CLIENT_TIMEOUT).outcome().await {
+            match self
+                .door
+                .client
+                .reset(account.policy, &account.key)
+                .force(force)
+                .deadline(CLIENT_TIMEOUT)
+                .outcome()
+                .await
+            {
                 Ok(outcome) => Some(outcome.cleared.unwrap_or(0)),
                 Err(error) => (!error.may_have_charged()).then_some(0),
             }

@@ -141,7 +141,7 @@ impl Caller {
             let grant = self.open.swap_remove(self.door.random.random_range(0..self.open.len()));
             return self.correct(grant, first).await.map(|told| (first.policy, told)).into_iter().collect();
         }
-        if !first.may_grow() || self.door.one_in(10) {
+        if self.door.one_in(10) {
             return Answers::new();
         }
         let call = self.draw(accounts);
@@ -168,7 +168,7 @@ impl Caller {
             extras: Default::default(),
         };
         let mut limits = vec![own(first.policy, door.random.random_range(1..9))];
-        if second.may_grow() && door.one_in(3) {
+        if door.one_in(3) {
             limits.push(own(second.policy, door.random.random_range(1..9)));
         }
         // A full shard may refuse this new key.
@@ -228,8 +228,7 @@ impl Caller {
         let at = call.limits.iter().position(|one| one.policy == account.policy).expect("each call names it");
         let mut actual: Vec<u64> = call.limits.iter().map(|one| one.cost).collect();
         let cost = actual[at];
-        let most = if account.may_grow() { 2 * cost } else { cost };
-        actual[at] = if call.reserves { self.door.random.random_range(0..=most) } else { 0 };
+        actual[at] = if call.reserves { self.door.random.random_range(0..=2 * cost) } else { 0 };
         let units = actual[at] as i64 - cost as i64;
         let changed = match handle {
             Handle::Charge(charge) => self.door.client.refund(charge).deadline(CLIENT_TIMEOUT).await,

@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 
 use futures::future::{OptionFuture, join, join_all};
 use quorate_client::Client;
-use quorate_core::caps::ENDED_WINDOWS;
 use quorate_proto::v1;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
@@ -26,6 +25,8 @@ const PREPAID_CUSTOMERS: usize = 6;
 const PREPAID_SERIES: usize = 4;
 /// The number of prepaid customers whose totals become final. Those totals take much of that reserve.
 const AGING_CUSTOMERS: usize = 2;
+/// The totals that one of their steps makes final.
+const AGED_ROWS: usize = 3;
 /// The step from which they end their periods.
 const FIRST_AGING_STEP: usize = 4;
 /// Their use of each such period, which exceeds its allowance.
@@ -73,12 +74,6 @@ async fn one_after_another(mut door: Door, slot: usize, is_prepaid: bool, trace:
 impl Account {
     pub(super) fn name(&self) -> v1::NamedKey {
         v1::NamedKey { policy: self.policy.to_owned(), key: self.key.clone() }
-    }
-
-    /// Returns whether the key would keep one more row, even if all its rows became final before the next read.
-    /// A prepaid customer's rows become final one at a time, as later ones push them.
-    pub(super) fn may_grow(&self) -> bool {
-        self.is_prepaid() || self.open_rows() < ENDED_WINDOWS
     }
 
     /// Returns the number of totals that were not final at the last read.
@@ -137,10 +132,10 @@ impl Customer {
         self.end_step(answers, trace).await;
     }
 
-    /// Uses and ends so many periods that the oldest totals become final, but none is dropped before it was read as such.
+    /// Uses and ends so many periods that the oldest totals become final.
     async fn age(&mut self, trace: &Trace) {
         let account = &self.accounts[0];
-        let count = CLOSING_ROWS + ENDED_WINDOWS - account.open_rows();
+        let count = CLOSING_ROWS + AGED_ROWS - account.open_rows();
         let mut units =
             if count > CLOSING_ROWS / 2 && self.door.random.random() { LASTING_DEBT_UNITS } else { AGING_UNITS };
         let mut answers = Answers::new();

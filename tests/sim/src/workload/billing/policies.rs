@@ -6,9 +6,9 @@ use crate::workload::policies::secs;
 
 /// The names of two policies with short windows and of a calendar, each with its successive `final_after` in milliseconds.
 pub const BILLED: [(&str, [i64; 4]); 3] = [
-    ("billed-final", [0, 0, 0, 2_000]),
+    ("billed-final", [1, 1, 1, 2_000]),
     ("billed-closing", [2_000, 3_500, 1_500, 2_000]),
-    ("billed-daily", [2_000, 2_000, 0, 3_000]),
+    ("billed-daily", [2_000, 2_000, 1, 3_000]),
 ];
 /// A calendar with a small allowance, plans and credits.
 pub const TOPPED_UP: &str = "prepaid-daily";
@@ -67,7 +67,8 @@ fn billed(changes: usize) -> [PolicyDef; 3] {
         };
         let mut policy = PolicyDef::new(name, algorithm);
         policy.record_usage = true;
-        policy.final_after = Some(Micros(final_after_ms[changes % 4] * 1_000)).filter(|span| span.0 > 0);
+        policy.final_after = Some(Micros(final_after_ms[changes % 4] * 1_000));
+        policy.keep_usage = Some(secs(3_600));
         let [mut trial, mut pro, mut enterprise] = PLANS.map(|_| Override::default());
         trial.limit = Some(12);
         pro.limit = Some(60);

@@ -9,8 +9,8 @@ use super::{AdminCall, RING, Reply, TABLE, mismatch, reasons, refused};
 impl AdminCall<'_> {
     /// Sets the overrides of `request`, and removes those that have no numbers.
     pub(super) fn change_overrides(&mut self, request: &v1::OverrideSetRequest) -> Reply<v1::OverrideSetResponse> {
-        keys::check_overrides(&request.overrides, |_| Ok(()))?;
-        let mut overrides = request.overrides.clone();
+        let mut overrides = request.clone().merged().overrides;
+        keys::check_overrides(&overrides, |_| Ok(()))?;
         for wire in overrides.iter_mut().filter(|wire| wire.numbers.is_some()) {
             if let Some(lifetime) = wire.lifetime_us.take() {
                 wire.until_us = Some(self.state.clock.stamp().0.saturating_add(lifetime));
@@ -82,6 +82,27 @@ impl AdminCall<'_> {
         let key = self.owner(&request.key)?.fingerprint(policy, &request.key);
         let (answer, _) = self.change_once(&request.key, ShardCommand::credit(policy, key, change))?;
         answer.credited().map(Into::into).ok_or_else(mismatch)
+    }
+
+    pub(super) fn change_all_credits(
+        &mut self,
+        request: &v1::CreditsChangeAllRequest,
+    ) -> Reply<v1::CreditsChangeAllResponse> {
+        let changes = keys::credit_changes(request)?;
+        let policy = keys::policy_with_credits(&self.state.policies, &request.policy)?.id;
+        let mut results = Vec::new();
+        for (wire, change) in request.changes.iter().zip(changes) {
+            let key = self.owner(&wire.key)?.fingerprint(policy, &wire.key);
+            results.push(match self.apply(self.state.shard_of(&wire.key), ShardCommand::credit(policy, key, change)) {
+                Ok((answer, _)) => (&answer).into(),
+                Err(status) if status.code() == tonic::Code::InvalidArgument => {
+                    let refusal = v1::Error { message: status.message().to_owned(), ..v1::Error::default() };
+                    v1::CreditsResult { refusal: Some(refusal), ..Default::default() }
+                }
+                Err(status) => return Err(status),
+            });
+        }
+        Ok(v1::CreditsChangeAllResponse { results })
     }
 
     pub(super) fn unblock(&mut self, request: &v1::NamedKey) -> Reply<v1::UnblockResponse> {

@@ -46,6 +46,7 @@ pub(super) fn handler(path: &str) -> Reply<Handler> {
         rpc::keys::UNBLOCK => AdminCall::unblock,
         rpc::plans::CHANGE => AdminCall::change_plans,
         rpc::plans::CREDITS_CHANGE => AdminCall::change_credits,
+        rpc::plans::CREDITS_CHANGE_ALL => AdminCall::change_all_credits,
         rpc::plans::CREDITS_GET => AdminCall::get_credits,
         rpc::plans::CREDITS_LIST => AdminCall::list_credits,
         rpc::plans::LIST => |call, _| call.list_plans(),

@@ -86,7 +86,7 @@ impl AdminCall<'_> {
         let (mut usage, next_page_token) = self.page(all, |it| &it.key, request.page_token.as_bytes())?;
         usage.sort_by(|one, other| (&one.key, one.start_us).cmp(&(&other.key, other.start_us)));
         let closing = usage.extract_if(.., |window| window.closing).count() as u64;
-        Ok(v1::UsageResponse { usage, next_page_token, closing })
+        Ok(v1::UsageResponse { usage, next_page_token, closing, restored: false })
     }
 
     pub(super) fn list_credits(&mut self, request: &v1::CreditsListRequest) -> Reply<v1::CreditsListResponse> {

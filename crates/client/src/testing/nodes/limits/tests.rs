@@ -36,7 +36,8 @@ async fn waiting_call_stays_with_an_incomplete_denial_and_then_gives_it_up() {
 
 #[tokio::test]
 async fn repeat_is_not_charged_again_after_a_refund_that_a_final_total_has_ignored() {
-    let policy = "[[policy]]\nname = 'p'\nalgorithm = 'fixed_window'\nlimit = 9\nwindow = '1s'\nrecord_usage = true";
+    let policy = "[[policy]]\nname = 'p'\nalgorithm = 'fixed_window'\nlimit = 9\nwindow = '1s'\nrecord_usage = true\n\
+                  final_after = '0s'\nkeep_usage = '5m'";
     let cluster = FakeCluster::from_toml(policy).unwrap();
     let client = cluster.connect().await.unwrap();
     let check = || client.check("p", "k").cost(4).request_id(RequestId::new("order").charge_if_refunded());

@@ -6,7 +6,8 @@ use quorate_core::caps::{LOT_ID_BYTES, UNITS};
 use super::{BillingCall, PAGE, call};
 use crate::api::call::{Route, policy_and_key};
 use crate::api::fields::{KEY, POLICY, POLICY_AND_KEY};
-use crate::api::json::Member;
+use crate::api::json::{Member, Members};
+use crate::api::problem::Problem;
 use crate::api::schema::{Field, IdempotencyKey, Operation, Schema, Success, optional, required};
 use crate::api::{caps, times};
 
@@ -44,15 +45,44 @@ pub(in crate::api) const ADD_CREDITS: Route = Route {
     },
     body: Schema::object("AddCreditsRequest", &[POLICY, KEY, LOT_ID, LOT_UNITS, EXPIRES]),
     decode: |body| {
-        let (policy, key) = policy_and_key(body)?;
-        let id = body.text("id")?;
-        let mut change = CreditChange::add(key, id, body.required("units")?.integer()?);
-        if let Some(expires) = body.optional("expires") {
-            change.expiry = expires.time(times::expiry)?;
-        }
-        call(BillingCall::ChangeCredits { policy, change })
+        let policy = body.text("policy")?;
+        call(BillingCall::ChangeCredits { policy, change: lot(body)? })
     },
 };
+
+const NEW_LOT: Schema = Schema::object("NewLot", &[KEY, LOT_ID, LOT_UNITS, EXPIRES]);
+
+pub(in crate::api) const IMPORT_CREDITS: Route = Route {
+    path: "/v1/credits/import",
+    is_batched: false,
+    operation: Operation {
+        id: "importCredits",
+        summary: "Add many lots of credits",
+        description: "Like /v1/credits/add for each lot, and safe to repeat. If a lot is refused, the others are added, \
+                      and the error names it. Needs the role billing or operator.",
+        example: r#"{"policy": "wallet", "lots": [{"key": "acme", "id": "gift-3", "units": 100}]}"#,
+        idempotency_key: IdempotencyKey::Unused,
+        success: Success::new("Imported", "Each key knows its ID."),
+    },
+    body: Schema::object(
+        "ImportCreditsRequest",
+        &[POLICY, required("lots", Schema::array(&NEW_LOT, caps::IMPORTED_LOTS).about("The lots to add."))],
+    ),
+    decode: |body| {
+        let policy = body.text("policy")?;
+        let lots = body.required("lots")?.array()?.map(|member| lot(&mut member.object()?));
+        call(BillingCall::ImportCredits { policy, lots: lots.collect::<Result<_, _>>()? })
+    },
+};
+
+fn lot(members: &mut Members) -> Result<CreditChange, Problem> {
+    let (key, id) = (members.text("key")?, members.text("id")?);
+    let mut change = CreditChange::add(key, id, members.required("units")?.integer()?);
+    if let Some(expires) = members.optional("expires") {
+        change.expiry = expires.time(times::expiry)?;
+    }
+    Ok(change)
+}
 
 pub(in crate::api) const VOID_CREDITS: Route = Route {
     path: "/v1/credits/void",

@@ -56,6 +56,13 @@ impl<C: Cluster> plans_server::Plans for Keys<C> {
         self.forwarder.handle_change(request, ServiceCall::change_credits).await
     }
 
+    async fn credits_change_all(
+        &self,
+        request: Request<v1::CreditsChangeAllRequest>,
+    ) -> Reply<v1::CreditsChangeAllResponse> {
+        self.forwarder.handle_change(request, ServiceCall::change_all_credits).await
+    }
+
     async fn credits_get(&self, request: Request<v1::NamedKey>) -> Reply<v1::KeyCredits> {
         self.forwarder.handle(request, ServiceCall::get_credits).await
     }

@@ -32,7 +32,7 @@ impl ServiceCall {
             self.page(&mut remaining, part.page_size, ask, |reply| (reply.usage, reply.next_cursor)).await?;
         let closing = usage.extract_if(.., |window| window.closing).count() as u64;
         self.state.mark_incomplete(&part.policy, &mut usage);
-        Ok(v1::UsageResponse { usage, next_page_token: remaining.to_token(), closing })
+        Ok(v1::UsageResponse { usage, next_page_token: remaining.to_token(), closing, restored: self.state.has_gaps() })
     }
 
     pub(in crate::services::keys) async fn get_usage(

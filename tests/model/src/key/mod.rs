@@ -3,15 +3,20 @@
 //! Every change takes effect at once: an override ends at its very microsecond, and a policy change converts the usage
 //! when it is made. The implementation does both lazily.
 
+mod overrides;
+mod periods;
+
 use num_bigint::BigInt;
 use quorate_core::{
     Assignment, DenialReason, Floor, Mode, Override, PolicyDef, Portion, ScheduledChange, ShardVersion,
 };
 
+use self::periods::PeriodChange;
 use crate::charge::Charge;
 use crate::escrow::Escrow;
 use crate::limiter::Limiter;
 use crate::numbers::Time;
+use crate::period::OwnPeriod;
 use crate::rule::Rule;
 
 /// The reference model of one key under one policy. It acts at the time that [`pass`](Self::pass) last gave it.
@@ -35,9 +40,16 @@ pub struct Key {
     assignment: Option<Assignment>,
     /// The numbers of the key's plan, with the key's anchor, if that plan names the policy.
     planned: Option<Override>,
+    whole_override: Option<Override>,
+    /// The part of that which is in force.
     overridden: Option<Override>,
+    period: Option<OwnPeriod>,
     /// The usage, under the effective rule.
     usage: Limiter,
+    /// The usage in the key's own windows, while an override that has an end gives it others.
+    aside: Option<Limiter>,
+    /// Whether the policy records usage. A [`Meter`](crate::Meter) then sets the total aside.
+    is_recorded: bool,
     /// The end of the block in force.
     blocked_until: Option<Time>,
     /// The number of resets, and of changes of the effective algorithm, window or rate.
@@ -71,8 +83,12 @@ impl Key {
             policy,
             assignment,
             planned,
+            whole_override: None,
             overridden,
+            period: None,
             usage: Limiter::new(policy),
+            aside: None,
+            is_recorded: false,
             blocked_until,
             epoch: 0,
             changes: 0,
@@ -87,6 +103,15 @@ impl Key {
         }
     }
 
+    /// Like [`new`](Self::new), for `policy` in a shard of `version`.
+    pub fn under(policy: &PolicyDef, version: ShardVersion) -> Key {
+        Key { is_recorded: policy.record_usage, version, ..Key::new(Rule::from(&policy.algorithm)) }
+    }
+
+    pub(crate) fn version(&self) -> ShardVersion {
+        self.version
+    }
+
     /// Makes the key keep the [totals](Self::totals) of its fixed windows, as shard version 4 does.
     #[must_use]
     pub fn with_totals(self) -> Key {
@@ -96,6 +121,13 @@ impl Key {
     /// Returns the end and the total of each ended window that had usage, oldest first.
     pub fn totals(&self) -> &[(Time, u128)] {
         self.totals.as_deref().unwrap_or_default()
+    }
+
+    /// Takes up to `units` from the [total](Self::totals) with the index `at`.
+    pub fn lower_total(&mut self, at: usize, units: u64) {
+        if let Some((_, used)) = self.totals.as_mut().and_then(|totals| totals.get_mut(at)) {
+            *used = used.saturating_sub(units.into());
+        }
     }
 
     /// Returns the end of the running fixed window, and the units used in it.
@@ -112,7 +144,7 @@ impl Key {
     pub fn pass(&mut self, t: Time) {
         if let Some(until) = self.override_end().filter(|until| *until <= t) {
             self.idle(until);
-            self.change(|key| key.overridden = None);
+            self.change(|key| (key.overridden, key.whole_override) = (None, None));
         }
         self.idle(t);
     }
@@ -123,6 +155,8 @@ impl Key {
         }
         self.now = t;
         self.update(|usage| usage.pass(t));
+        self.aside.iter_mut().for_each(|aside| aside.pass(t));
+        self.period.take_if(|own| own.has_expired(t));
         self.blocked_until.take_if(|until| *until <= t);
         self.forfeited.take_if(|(_, until)| *until <= t);
         self.key_forfeited.take_if(|(_, until)| *until <= t);
@@ -159,7 +193,7 @@ impl Key {
     }
 
     fn is_in_policy_window(&self) -> bool {
-        self.policy.preserves_charges_under(&self.rule())
+        self.period.is_none() && self.policy.preserves_charges_under(&self.rule())
     }
 
     /// Returns the units that count in the running fixed window.
@@ -203,7 +237,30 @@ impl Key {
 
     /// Returns the effective rule.
     pub fn rule(&self) -> Rule {
-        self.planned.iter().chain(&self.overridden).fold(self.policy, Rule::overridden)
+        self.overridden.iter().fold(self.own_rule(), Rule::overridden)
+    }
+
+    /// Returns the rule without the override.
+    pub(crate) fn own_rule(&self) -> Rule {
+        match self.planned.iter().fold(self.policy, Rule::overridden) {
+            Rule::Calendar { limit, calendar, .. } => Rule::Calendar { limit, calendar, own: self.period },
+            rule => rule,
+        }
+    }
+
+    /// Returns whether the key's plan alone makes it unlimited.
+    pub(crate) fn has_unlimited_plan(&self) -> bool {
+        self.planned.as_ref().is_some_and(|numbers| numbers.unlimited)
+    }
+
+    /// Like [`mode`](Self::mode), for a check of `cost`, which a block denies to an unlimited key too.
+    pub fn mode_for(&self, policy: Mode, cost: u64) -> Mode {
+        let is_blocked = self.version.rules().unlimited_blocks && cost > 0 && self.blocked_until.is_some();
+        if is_blocked && policy == Mode::Enforce { policy } else { self.mode(policy) }
+    }
+
+    fn is_unlimited(&self) -> bool {
+        self.mode(Mode::Enforce) == Mode::Disabled
     }
 
     /// Returns the effective mode under a policy in mode `policy`.
@@ -228,16 +285,6 @@ impl Key {
         self.assignment.as_ref().is_some_and(|it| it.anchor.is_some())
     }
 
-    /// Returns the override in force.
-    pub fn overridden(&self) -> Option<&Override> {
-        self.overridden.as_ref()
-    }
-
-    /// Returns the end of the override in force, if it has one.
-    pub fn override_end(&self) -> Option<Time> {
-        self.overridden.as_ref()?.until.map(|until| until.0.into())
-    }
-
     /// Returns the end of the block in force.
     pub fn blocked_until(&self) -> Option<Time> {
         self.blocked_until
@@ -245,7 +292,7 @@ impl Key {
 
     /// Returns whether `cost` would be granted now. A leaky bucket also requires the delay to be at most `max_delay`.
     pub fn grants(&self, cost: u64, max_delay: Option<Time>) -> bool {
-        (cost == 0 || self.blocked_until.is_none()) && self.counted().grants(cost, max_delay)
+        (cost == 0 || self.blocked_until.is_none()) && (self.is_unlimited() || self.counted().grants(cost, max_delay))
     }
 
     /// Returns the cost that must be grantable for a check of `cost` with this `floor` to be granted.
@@ -273,7 +320,7 @@ impl Key {
 
     /// Returns whether `cost` would be granted after a long enough wait.
     pub fn can_ever_grant(&self, cost: u64) -> bool {
-        self.limit() >= cost.into()
+        self.is_unlimited() || self.limit() >= cost.into()
     }
 
     /// Returns the maximum number of unit-cost requests that an idle key could be granted at once.
@@ -319,7 +366,7 @@ impl Key {
 
     /// Blocks the key for `duration` under a policy in mode `policy`. Returns the rest of its block, if that applies.
     pub fn block(&mut self, duration: Time, policy: Mode) -> Option<Time> {
-        if self.mode(policy) != Mode::Enforce {
+        if policy != Mode::Enforce || (self.is_unlimited() && !self.version.rules().unlimited_blocks) {
             return None;
         }
         self.blocked_until = self.blocked_until.max((duration > 0).then_some(self.now + duration));
@@ -331,16 +378,21 @@ impl Key {
         self.blocked_until.take().is_some()
     }
 
-    /// Charges a forfeit of at most the key's units of `escrow`, unless the key is unlimited.
+    /// Charges a forfeit of at most the key's units of `escrow`, unless the key is unlimited or spared.
     pub fn forfeit(&mut self, escrow: Escrow) {
         if let (true, Portion::Ppm(ppm)) = (escrow.has_caller_limits, escrow.size) {
             self.forfeited = self.forfeit_under(self.policy, ppm_of(self.forfeited) + u64::from(ppm));
             if self.is_in_policy_window() {
                 self.key_forfeited = self.forfeit_under(self.policy, ppm_of(self.key_forfeited) + u64::from(ppm));
             }
-        } else if self.mode(Mode::Enforce) != Mode::Disabled {
+        } else if !(self.is_unlimited() || escrow.spares_slow_keys && self.recovers_slowly()) {
             self.usage.forfeit(self.now, escrow.units(self.policy, self.rule()));
         }
+    }
+
+    /// Returns whether the key recovers more slowly than one with the policy's numbers.
+    pub fn recovers_slowly(&self) -> bool {
+        self.rule().recovers_slower_than(&self.policy)
     }
 
     /// Returns whether a leader may open `escrow`, if this is the state of the policy's unused keys: they must have
@@ -467,24 +519,34 @@ impl Key {
 
     /// Records `units` of usage, or gives them back if they are negative. Returns `false` if that is refused.
     pub fn adjust(&mut self, units: i64) -> bool {
+        self.aside.iter_mut().for_each(|aside| _ = aside.adjust(units.min(0)));
         self.update(|usage| usage.adjust(units))
     }
 
     /// Clears the usage and the block, and keeps the override.
     pub fn reset(&mut self) {
         (self.usage, self.blocked_until) = (Limiter::new(self.rule()).idle_until(self.now), None);
+        self.aside = None;
         self.epoch += 1;
     }
 
     /// Puts the key under a new version of its policy and of that policy's plans.
     pub fn change_policy(&mut self, policy: &PolicyDef) {
         let (rule, planned) = (Rule::from(&policy.algorithm), Key::planned(self.assignment.as_ref(), policy));
+        self.is_recorded = policy.record_usage;
         if !rule.has_algorithm_of(&self.policy) {
             (self.policy, self.planned, self.overridden, self.forfeited) = (rule, planned, None, None);
-            self.key_forfeited = None;
+            (self.key_forfeited, self.whole_override, self.period) = (None, None, None);
             return self.reset();
         }
-        self.change(|key| (key.policy, key.planned) = (rule, planned));
+        self.change(|key| {
+            let before = key.own_rule();
+            (key.policy, key.planned) = (rule, planned);
+            if !before.preserves_charges_under(&key.own_rule()) {
+                key.period = None;
+            }
+            key.apply_override(policy);
+        });
         self.forfeited = self.forfeit_under(rule, ppm_of(self.forfeited));
     }
 
@@ -496,84 +558,60 @@ impl Key {
         Some(numbers)
     }
 
-    /// Replaces or removes the key's assignment, with `top_up` as for an override.
-    pub fn assign(&mut self, assignment: Option<Assignment>, policy: &PolicyDef, top_up: bool) {
+    /// Replaces or removes the key's assignment, and gives it the `period`. `top_up` is as for an override.
+    pub(crate) fn assign_in(
+        &mut self,
+        period: Option<PeriodChange>,
+        assignment: Option<Assignment>,
+        policy: &PolicyDef,
+        top_up: bool,
+    ) {
         let (before, planned) = (self.rule(), Key::planned(assignment.as_ref(), policy));
         let is_full = matches!(before, Rule::TokenBucket { .. }) && self.usage.is_new();
         if is_full && assignment.is_some() && assignment != self.assignment {
             self.lowerings_at_full_join = self.lowerings;
         }
         self.lost_plans += u64::from(assignment.is_none() && self.assignment.is_some());
-        self.change(|key| (key.assignment, key.planned) = (assignment, planned));
+        let leaves_plan =
+            self.plan() != assignment.as_ref().map(|it| &*it.plan) && (self.planned.is_some() || planned.is_some());
+        let old_plan = self.plan().unwrap_or_default().to_owned();
+        if let Some(value) =
+            self.whole_override.as_mut().filter(|_| leaves_plan && self.version.rules().planned_overrides)
+        {
+            value.plan.get_or_insert(old_plan);
+        }
+        self.change(|key| {
+            (key.assignment, key.planned, key.period) = (assignment, planned, period.and_then(|it| it.period));
+            key.apply_override(policy);
+        });
         if top_up {
             self.top_up(before);
         }
     }
 
-    /// Returns whether `change`, which gives the key another assignment, ends its running window under `policy`.
-    pub(crate) fn ends_period(&self, change: &ScheduledChange, policy: &PolicyDef) -> bool {
-        let is_named = self.planned.is_some() || Key::planned(change.assignment.as_ref(), policy).is_some();
-        change.end_period && is_named && matches!(self.policy, Rule::Calendar { .. })
-    }
-
-    /// Returns `change`, which comes from a sync, with the `end_period` that it has under `policy`.
-    pub fn synced(&self, change: &ScheduledChange, policy: &PolicyDef) -> ScheduledChange {
-        let (old, new) = (self.assignment.as_ref(), change.assignment.as_ref());
-        let t = Time::from(change.at.0);
-        let bounds =
-            |assignment: Option<&Assignment>| match self.billing_rule(Key::planned(assignment, policy).as_ref()) {
-                Rule::Calendar { calendar, .. } => Some(calendar.bounds(t)),
-                Rule::FixedWindow { window, .. } => Some((t - t % window, t - t % window + window)),
-                _ => None,
-            };
-        // Plans can have windows and anchors of their own, which end nothing.
-        let anchor_matters = |plan: &Assignment| {
-            let [from, to] = [old, new].map(|it| plan.clone().with_anchor(it.and_then(|it| it.anchor)));
-            from != to && bounds(Some(&from)) != bounds(Some(&to))
-        };
-        let mut change = change.clone();
-        change.end_period =
-            new.is_none() || (old.into_iter().chain(new).any(anchor_matters) && bounds(old) != bounds(new));
-        change
-    }
-
-    fn billing_rule(&self, planned: Option<&Override>) -> Rule {
-        let lasting = self.overridden.iter().filter(|value| value.until.is_none());
-        planned.into_iter().chain(lasting).fold(self.policy, Rule::overridden)
-    }
-
-    /// Advances to the instant of `change`, which gives the key another assignment, and applies it.
-    pub fn change_plan(&mut self, change: &ScheduledChange, policy: &PolicyDef, top_up: bool) {
+    /// Advances to the instant of `change`, which gives the key another assignment, and applies it. `policy` is the key's, and
+    /// one of `all`. Returns whether that ends the running window.
+    pub fn change_plan(
+        &mut self,
+        change: &ScheduledChange,
+        policy: &PolicyDef,
+        all: &[PolicyDef],
+        top_up: bool,
+    ) -> bool {
         self.pass(change.at.0.into());
-        if self.ends_period(change, policy) {
+        let period = self.period_change(change, policy, all);
+        if period.ends {
             let block = self.blocked_until;
             self.reset();
             self.blocked_until = block;
         }
-        self.assign(change.assignment.clone(), policy, top_up);
-    }
-
-    /// Returns the end of the billing period, if the policy has a calendar. An override that has an end does not move it.
-    pub fn period_end(&self) -> Option<Time> {
-        let rule = self.billing_rule(self.planned.as_ref());
-        let (end, _) = Limiter::new(rule).idle_until(self.now).window_total()?;
-        matches!(self.policy, Rule::Calendar { .. }).then_some(end)
+        self.assign_in(Some(period), change.assignment.clone(), policy, top_up);
+        period.ends
     }
 
     /// Returns this key with the usage of `other`, converted to its own rule.
     pub(crate) fn with_usage_of(self, other: &Key) -> Key {
         Key { usage: other.usage.clone().change(self.now, self.rule()), ..self }
-    }
-
-    /// Replaces or removes the override. With `top_up`, a token bucket whose capacity grows also gets the difference.
-    /// An override that has already ended is a removal, which tops nothing up.
-    pub fn set_override(&mut self, value: Option<Override>, top_up: bool) {
-        let (before, now) = (self.rule(), self.now);
-        let value = value.filter(|value| value.until.is_none_or(|until| Time::from(until.0) > now));
-        self.change(|key| key.overridden = value);
-        if top_up && self.overridden.is_some() {
-            self.top_up(before);
-        }
     }
 
     fn top_up(&mut self, before: Rule) {
@@ -595,6 +633,7 @@ impl Key {
             }
             self.epoch += u64::from(!before.preserves_charges_under(&after));
         }
+        self.carry_aside();
         let kept = if self.version.rules().key_forfeits { ppm_of(self.key_forfeited) } else { 0 };
         let shared = if self.is_in_policy_window() { ppm_of(self.forfeited) } else { 0 };
         self.key_forfeited = self.forfeit_under(after, kept.max(shared));

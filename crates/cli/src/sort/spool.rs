@@ -5,7 +5,7 @@
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 
-use super::caps::SPOOL_BYTES;
+use crate::caps::SPOOL_BYTES;
 
 /// A failure of a temporary file.
 #[derive(Debug, thiserror::Error)]
@@ -17,7 +17,7 @@ use super::caps::SPOOL_BYTES;
 pub(crate) struct SpoolError(#[from] io::Error);
 
 #[derive(Debug)]
-pub(super) struct Spool {
+pub(crate) struct Spool {
     file: Option<File>,
     /// The number of bytes in `file`. `tail` follows them.
     flushed: u64,
@@ -32,15 +32,15 @@ impl Default for Spool {
 }
 
 impl Spool {
-    pub(super) fn with_memory(max_tail: usize) -> Spool {
+    pub(crate) fn with_memory(max_tail: usize) -> Spool {
         Spool { file: None, flushed: 0, tail: Vec::new(), max_tail }
     }
 
-    pub(super) fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.flushed + self.tail.len() as u64
     }
 
-    pub(super) fn append(&mut self, bytes: &[u8]) -> Result<(), SpoolError> {
+    pub(crate) fn append(&mut self, bytes: &[u8]) -> Result<(), SpoolError> {
         if self.tail.len() + bytes.len() > self.max_tail {
             let file = match self.file.take() {
                 Some(file) => file,
@@ -57,7 +57,7 @@ impl Spool {
     }
 
     /// Fills `buffer` with the bytes from `offset` on, which must have been appended.
-    pub(super) fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), SpoolError> {
+    pub(crate) fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), SpoolError> {
         let (in_file, tail_start) = self.split(offset, buffer.len());
         let (old, new) = buffer.split_at_mut(in_file);
         if let Some(mut file) = self.file.as_ref().filter(|_| in_file > 0) {
@@ -69,7 +69,7 @@ impl Spool {
     }
 
     /// Replaces the bytes from `offset` on, which must have been appended.
-    pub(super) fn write_at(&mut self, offset: u64, bytes: &[u8]) -> Result<(), SpoolError> {
+    pub(crate) fn write_at(&mut self, offset: u64, bytes: &[u8]) -> Result<(), SpoolError> {
         let (in_file, tail_start) = self.split(offset, bytes.len());
         let (old, new) = bytes.split_at(in_file);
         if let Some(file) = self.file.as_mut().filter(|_| in_file > 0) {
@@ -87,7 +87,7 @@ impl Spool {
 }
 
 /// Appends `number` in LEB128.
-pub(super) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
+pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -96,7 +96,7 @@ pub(super) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Removes a number that [`put_varint`] wrote from the front of `bytes`.
-pub(super) fn take_varint(bytes: &mut &[u8]) -> Result<u64, SpoolError> {
+pub(crate) fn take_varint(bytes: &mut &[u8]) -> Result<u64, SpoolError> {
     let mut number = 0;
     for (index, byte) in bytes.iter().take(10).enumerate() {
         number |= u64::from(byte & 0x7f) << (7 * index);
@@ -109,7 +109,7 @@ pub(super) fn take_varint(bytes: &mut &[u8]) -> Result<u64, SpoolError> {
 }
 
 /// Returns the error for bytes that read back differently than they were written.
-pub(super) fn damaged() -> SpoolError {
+pub(crate) fn damaged() -> SpoolError {
     SpoolError(io::Error::new(io::ErrorKind::InvalidData, "its content is damaged"))
 }
 

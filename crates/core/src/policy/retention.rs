@@ -1,0 +1,55 @@
+//! The defaults of `final_after` and `keep_usage`.
+//!
+//! A policy gets them before it is stored. Shards replay old log entries, in which a missing field means a total that is
+//! final at once, and one of three that are kept.
+
+use super::{FieldProblem, PolicyDef, PolicyProblems};
+use crate::caps;
+use crate::units::Micros;
+
+impl PolicyDef {
+    /// Returns the policy with the default `final_after` and `keep_usage`, if it records usage and lacks them.
+    ///
+    /// ```
+    /// use quorate_core::{AlgorithmDef, Micros, PolicyDef};
+    /// let mut policy = PolicyDef::new("api", AlgorithmDef::FixedWindow { limit: 5, window: Micros(86_400_000_000) });
+    /// policy.record_usage = true;
+    /// assert_eq!(policy.with_retention().unwrap().final_after, Some(Micros(3_600_000_000)));
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if a window of the policy or of a plan is so short that a key cannot keep enough totals for a default.
+    pub fn with_retention(self) -> Result<PolicyDef, PolicyProblems> {
+        let windows = self.plans.iter().filter_map(|plan| plan.numbers.window).chain(self.algorithm.window());
+        let shortest = windows.min().unwrap_or_default();
+        let completed = self.clone().with_any_retention();
+        let fields = [
+            ("final_after", self.final_after, completed.final_after, caps::CLOSING_WINDOWS, "open to corrections"),
+            ("keep_usage", self.keep_usage, completed.keep_usage, caps::KEPT_WINDOWS, "for an export"),
+        ];
+        let mut problems = Vec::new();
+        for (field, given, default, count, purpose) in fields {
+            let most = Micros(shortest.0.saturating_mul(count as i64));
+            if let (None, Some(default)) = (given, default.filter(|default| *default > most)) {
+                let message = format!(
+                    "a key keeps {count} totals {purpose}, so a window of {shortest} is too short for the default {field} \
+                     of {default}; set {field}, which can cover \"{most}\", or use a longer window"
+                );
+                problems.push(FieldProblem { field, message });
+            }
+        }
+        PolicyProblems::check(problems).map(|()| completed)
+    }
+
+    /// Like [`with_retention`](Self::with_retention), whatever the windows. It is for a policy that is stored already.
+    #[must_use]
+    pub fn with_any_retention(mut self) -> PolicyDef {
+        if self.record_usage {
+            let kept = *self.keep_usage.get_or_insert(caps::ENDED_WINDOW_TTL);
+            // A total must be final before it is dropped.
+            let closing = if kept > caps::RESERVATION { caps::RESERVATION } else { Micros(kept.0 / 2) };
+            self.final_after.get_or_insert(closing.max(Micros(caps::SPAN_MIN_US)));
+        }
+        self
+    }
+}
