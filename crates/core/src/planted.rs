@@ -507,8 +507,6 @@ faults! {
     AssignmentDropsAnchor,
     /// A total names the key's present plan, although that does not cover it.
     TotalFollowsDowngrade,
-    /// A reset clears a recorded total without being forced.
-    ResetNeedsNoForce,
     /// An override keeps raising a key's limit after the key has left its plan.
     OverrideOutlastsPlan,
     /// A key does not get its count back after an override with a shorter window.

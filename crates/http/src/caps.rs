@@ -59,6 +59,8 @@ pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const STDERR_QUEUE_BYTES: usize = 1 << 20;
 /// The time for which a process that exits or panics waits for that reader.
 pub(crate) const STDERR_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest time for which a writer waits for room in that queue.
+pub(crate) const STDERR_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time for which a port remembers the calls that it has not served.
 pub(crate) const UNSERVED_WINDOW: Duration = Duration::from_secs(45);

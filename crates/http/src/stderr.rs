@@ -46,6 +46,15 @@ pub fn flush() {
     }
 }
 
+/// Waits until the queue is at most half full, so that the caller's next lines displace none. Returns `false` if the
+/// reader has stalled.
+pub async fn has_room() -> bool {
+    match QUEUE.get() {
+        Some(queue) => queue.has_room().await,
+        None => true,
+    }
+}
+
 /// Returns the number of lines that were dropped or could not be written.
 pub fn dropped_lines() -> u64 {
     QUEUE.get().map_or(0, |queue| queue.state().dropped)
@@ -120,6 +129,15 @@ impl Queue {
         self.has_lines.notify_one();
     }
 
+    async fn has_room(&self) -> bool {
+        let drained = async {
+            while self.state().bytes > caps::STDERR_QUEUE_BYTES / 2 {
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        };
+        tokio::time::timeout(caps::STDERR_STALL_TIMEOUT, drained).await.is_ok()
+    }
+
     fn flush(&self, timeout: Duration) {
         let waited = self.is_drained.wait_timeout_while(self.state(), timeout, |it| it.is_busy && !it.is_stalled);
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
@@ -175,6 +193,16 @@ mod tests {
         let read = Vec::from_iter(numbers.take_while(|number| *number < LINES));
         assert!(read.is_sorted() && read.last() == Some(&(LINES - 1)));
         assert_eq!(read.len() as u64 + queue.state().dropped, LINES);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writer_that_waits_for_room_stops_before_a_line_is_dropped() {
+        let (_reader, writer) = io::pipe().unwrap();
+        let queue = Queue::spawn(writer).unwrap();
+        while queue.has_room().await {
+            queue.push(&[b'x'; 1_000]);
+            assert_eq!(queue.state().dropped, 0);
+        }
     }
 
     #[test]

@@ -133,11 +133,12 @@ impl Meter {
         limit.map_or(u64::MAX, |limit| limit.max(self.billed.own_rule().units()))
     }
 
-    /// Returns the earlier plan, if the present one does not cover the total and that one covers it or more.
+    /// Returns the earlier plan, if the present one's own limit does not cover the total and that one covers it or more.
     fn earlier_cover(&self) -> Option<(Option<String>, u64)> {
         let total = self.under_present_plan();
         let units = (total.used as u64).saturating_sub(total.from_credits);
-        let is_covered = total.plan.is_some() && units <= self.covered();
+        let is_covered =
+            total.plan.is_some() && (self.billed.has_unlimited_plan() || units <= self.billed.own_rule().units());
         self.cover.clone().filter(|(_, limit)| !is_covered && (units <= *limit || self.covered() < *limit))
     }
 

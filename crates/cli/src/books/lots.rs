@@ -61,6 +61,14 @@ impl Layout {
                 return Err(format!("there is no column {}; the columns are {all}; {FLAGS}", quoted(name)));
             }
         }
+        // A listing has the units that a lot started with.
+        let is_rest = |name: &&&str| ["left", "spent", "remaining", "balance"].iter().any(|it| names::is(name, it));
+        if let Some(name) = columns.iter().find(is_rest).filter(|_| self.units.is_none()) {
+            return Err(format!(
+                "the column {} suggests that some units are spent; name the column to add with --units",
+                quoted(name)
+            ));
+        }
         // Ignoring it would give lots that never end.
         let is_expiry = |name: &&&str| ["expir", "until"].iter().any(|part| name.to_lowercase().contains(part));
         match columns.iter().find(is_expiry).filter(|_| places[EXPIRES].is_none()) {
@@ -124,9 +132,16 @@ impl Reader {
                 RowKind::ExtraCells => Err("the row has more cells than the header".to_owned()),
                 RowKind::OpenQuote => Err(OPEN_QUOTE.to_owned()),
             };
-            let rounded = places[..2].iter().flatten().map(|place| rows.cell(*place)).find(|text| is_rounded(text));
-            let rounded =
-                rounded.map(|text| format!("{} has lost digits in a spreadsheet; format it as text", quoted(text)));
+            let rounded = places[..3].iter().flatten().map(|place| rows.cell(*place)).find(|text| is_rounded(text));
+            let float = places[..2].iter().flatten().map(|place| rows.cell(*place)).find(|text| is_float(text));
+            let rounded = rounded
+                .map(|text| format!("{} has lost digits in a spreadsheet; format it as text", quoted(text)))
+                .or(float.map(|text| {
+                    format!(
+                        "{} looks like an integer that became a float; save it as text, or write '{text}",
+                        quoted(text)
+                    )
+                }));
             self.add(rows.record(), rounded.map_or(values, Err));
         }
         Ok(())
@@ -173,6 +188,11 @@ impl Reader {
 
 const TOO_LONG: &str = "the line is longer than 1 MiB";
 
+/// Returns whether `text` is an integer with the fraction that pandas adds if a column has an empty cell.
+fn is_float(text: &str) -> bool {
+    text.strip_suffix(".0").is_some_and(|whole| whole.parse::<u64>().is_ok())
+}
+
 fn lot([key, id, units, expires]: [String; 4]) -> Result<CreditChange, String> {
     if !(1..=KEY_BYTES).contains(&key.len()) {
         return Err(format!("the key has {} bytes; a key has 1 to {KEY_BYTES}", key.len()));
@@ -183,9 +203,13 @@ fn lot([key, id, units, expires]: [String; 4]) -> Result<CreditChange, String> {
     let units = parse_whole(without_zero_fraction(units.trim())).map_err(|error| format!("invalid units: {error}"))?;
     let expiry = match expires.trim() {
         text if is_absent(text) => Expiry::default(),
-        text => parse_when(text, Expiry::PeriodEnd, "never")
-            .map_err(|it| format!("invalid expiry {}: {it}", quoted(text)))?,
+        text => parse_when(text, Expiry::PeriodEnd, "never").map_err(|it| {
+            format!("invalid expiry {}: {it}; leave it empty for a lot that never expires", quoted(text))
+        })?,
     };
+    if matches!(expiry, Expiry::At { instant, .. } if instant.0 <= jiff::Timestamp::now().as_microsecond()) {
+        return Err("the lot has already expired; remove the row, or its expiry if it has none".to_owned());
+    }
     let lot = CreditChange::add(key, id, units).expires(expiry);
     lot.problem().map_or(Ok(lot), |problem| Err(problem.to_string()))
 }
@@ -204,12 +228,12 @@ mod tests {
 
     #[test]
     fn every_format_gives_the_same_lots() {
-        let ending = CreditChange::add("007", "b", 5_000).expires(Stamp(1_800_000_000_000_000));
+        let ending = CreditChange::add("007", "b", 5_000).expires(Stamp(4_000_000_000_000_000));
         let first = r#"{"key": "{t}a", "id": 7, "units": 1, "expires": null}"#;
-        let second = r#"{"key": "007", "id": "b", "units": 5000.0, "expires": 1800000000}"#;
+        let second = r#"{"key": "007", "id": "b", "units": 5000.0, "expires": 4000000000}"#;
         for text in [
-            "key,id,units,expires\n{t}a,7,1,\n'007,b,5k,2027-01-15T08:00:00Z\n".to_owned(),
-            "\u{feff}Gifts\r\nNote;Units;ID;Key;Expires\r\nx;1;7;{t}a;NULL\r\n;5000.0;b;007;2027-01-15 09:00:00+01\r\n"
+            "key,id,units,expires\n{t}a,7,1,\n'007,b,5k,2096-10-02T07:06:40Z\n".to_owned(),
+            "\u{feff}Gifts\r\nNote;Units;ID;Key;Expires\r\nx;1;7;{t}a;NULL\r\n;5000.0;b;007;2096-10-02 08:06:40+01\r\n"
                 .into(),
             format!("{first}\n{second}\n"),
             format!("[\n{first},\n{second}]"),
@@ -229,6 +253,10 @@ mod tests {
             ("key,id,units\na,b,1.5\n", ":2: invalid units"),
             ("key,id,units\na,,1\n", ":2: the lot has no ID"),
             ("key,id,units\na,1.2E+15,1\n", "has lost digits"),
+            ("key,id,units\na,b,1.23457E+11\n", "has lost digits"),
+            ("key,id,units\n1001.0,b,1\n", "became a float"),
+            ("key,id,units,left\na,b,100,40\n", "name the column to add with --units"),
+            ("key,id,units,expires\na,b,1,1970-01-01T00:00:00Z\n", "has already expired"),
             ("key,id,units\na,b,1,000\n", "more cells than the header"),
             ("key,id,units,expires\na,b,1,2099-03-31\n", "it has no time zone"),
         ] {

@@ -111,6 +111,9 @@ impl Logs {
                     view.quoting_lines += 1;
                     first_quote.get_or_insert(line.number);
                 }
+                Ok(Parsed::Other { quotes: false }) if line::tells_of_loss(&line.text, report.backup_us) => {
+                    report.unreadable(place(line.number), Unreadable::Lost.to_string());
+                }
                 Ok(Parsed::Other { quotes: false }) => has_audit_lines |= line.text.contains("\"credits.add\""),
                 Err(problem) => report.unreadable(place(line.number), problem.to_string()),
             }

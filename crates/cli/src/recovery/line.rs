@@ -73,6 +73,10 @@ pub(super) enum Unreadable {
         "the line is longer than 1 MiB, and was not read; if it holds a node's lines, put each on one, as with `jq -r '.[]'`"
     )]
     TooLong,
+    #[error(
+        "the log has lost lines before this one; compare the lots with your payments, and import those that are missing"
+    )]
+    Lost,
 }
 
 /// The members in which collectors store a line, each with another that tells the collector's JSON from a program's own.
@@ -121,6 +125,18 @@ pub(super) fn parse(line: &str, prefix: Option<&Regex>) -> Result<Parsed, Unread
         return parse_unwrapped(&inner, prefix);
     }
     parse_unwrapped(line, prefix)
+}
+
+/// Returns whether `line` is a node's or the journal's notice of lost lines, and may be from `since_us` or later.
+pub(super) fn tells_of_loss(line: &str, since_us: i64) -> bool {
+    static NOTICE: LazyLock<Regex> = LazyLock::new(|| {
+        let notice = r"log lines were dropped because|Suppressed [0-9]+ messages from \S*quorated";
+        Regex::new(notice).expect("the pattern is valid")
+    });
+    static TIME: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9:.]{8,18}Z").expect("the pattern is valid"));
+    let time = || TIME.find(line)?.as_str().parse::<jiff::Timestamp>().ok();
+    NOTICE.is_match(line) && time().is_none_or(|at| at.as_microsecond() >= since_us)
 }
 
 /// Returns the line that a collector has stored in `entry`. A node's own JSON has a `target`.

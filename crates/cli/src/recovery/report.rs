@@ -77,7 +77,7 @@ struct Skipped {
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Report {
     dry_run: bool,
-    backup_us: i64,
+    pub(super) backup_us: i64,
     restore_us: i64,
     pub(super) files: Vec<FileView>,
     /// In a dry run, the changes that would be sent.

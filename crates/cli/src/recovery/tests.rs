@@ -99,6 +99,15 @@ fn line_is_read_in_the_json_of_every_collector() {
 }
 
 #[test]
+fn loss_of_lines_since_the_backup_is_reported() {
+    let dropped = "WARN quorate_http::stderr: log lines were dropped because standard error took no more lines=7";
+    let suppressed = "Mar 25 10:00:30 n1 systemd-journald[9]: Suppressed 81 messages from quorated.service";
+    let log = format!("1969-12-31T00:00:00Z  {dropped}\n{TIME}  {dropped}\n{suppressed}\n{}\n", text());
+    let report = assert_has_the_purchase(log.as_bytes());
+    assert_eq!((&report["unreadable_lines"], &report["unreadable"][0]["line"]), (&json!(2), &json!(2)), "{report}");
+}
+
+#[test]
 fn line_that_is_too_long_is_reported() {
     let report = assert_has_the_purchase(format!("[{}{}]\n{}\n", " ".repeat(2 << 20), text(), text()).as_bytes());
     assert!(report["unreadable"].to_string().contains("longer than 1 MiB"), "{report}");

@@ -51,11 +51,12 @@ async fn denial_reports_exactly_the_limit_that_a_final_total_keeps() {
         while cluster.granted("final", "acme") == 0 {
             sleep(Duration::from_millis(1)).await;
         }
-        cluster
-            .admin()
-            .plan_change(PlanChange::assign(Assignment::new("acme", "pro")).with_end_period(true))
-            .await
-            .unwrap();
+        let make_final = async {
+            sleep(Duration::from_millis(2)).await;
+            cluster.advance(Duration::from_millis(1));
+        };
+        let (admin, change) = (cluster.admin(), PlanChange::assign(Assignment::new("acme", "pro")));
+        tokio::join!(admin.plan_change(change.with_end_period(true)), make_final).0.unwrap();
     };
     let (denied, ()) = tokio::join!(client.check_all(limits).into_future(), end_period);
     assert_eq!(Vec::from_iter(denied.unwrap().limits.iter().map(|limit| limit.charged)), [false, true, false]);

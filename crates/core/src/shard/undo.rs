@@ -156,9 +156,6 @@ impl Shard {
         let resolved = self.keys.resolve_key(policy, key)?;
         let key = resolved.key;
         force |= !self.version().rules().guarded_resets;
-        if crate::planted!(ResetNeedsNoForce) {
-            force = true;
-        }
         if crate::planted!(TemporaryOverrideUnguardsReset) {
             force |= self.keys.stored_state(&resolved, self.stamp()).override_end().is_some();
         }

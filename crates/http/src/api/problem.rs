@@ -147,6 +147,11 @@ impl Problem {
         Problem { code, detail: detail.into(), may_have_charged: false }
     }
 
+    /// Creates the error of a request that has made some of its changes.
+    pub(super) fn partial(code: Code, detail: String) -> Problem {
+        Problem { code, detail, may_have_charged: true }
+    }
+
     pub(super) fn malformed(detail: impl Into<String>) -> Problem {
         Problem::new(Code::Malformed, detail)
     }

@@ -89,8 +89,8 @@ fn effect_warnings(policies: &PolicyDefs, preview: &AssignPreview) -> Vec<v1::Pl
     }
     for policy in preview.suspended.iter().copied().map(name) {
         let message = format!(
-            "the key's override of policy {policy} belongs to the plan that it leaves, so only its lower numbers \
-             apply under another; set it again if all should"
+            "the key's override of policy {policy} was set under another plan or none, so only its lower numbers \
+             apply after this change; set it again if all should"
         );
         warn("override_suspended", policy, message);
     }

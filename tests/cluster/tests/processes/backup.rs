@@ -140,7 +140,7 @@ async fn backup_taken_under_load_restores_into_new_clusters() {
     assert_eq!(shown.code, 0, "{shown:?}");
     assert_eq!(shown.json()["groups"].as_array().map(Vec::len), Some(13));
     assert_eq!(shown.json()["cluster_version"], 9);
-    assert!(saved.stdout.contains("cluster version 8, which the quorated that restores it must support"), "{saved:?}");
+    assert!(saved.stdout.contains("cluster version 9, which the quorated that restores it must support"), "{saved:?}");
 
     for nodes in [1, 3] {
         let mut other = restored_into(Cluster::planned(nodes).with_spread_leaders(), &file);

@@ -200,9 +200,21 @@ async fn command_line_imports_lists_and_protects_plans() {
     assert_eq!(with_file(&["policy", "apply"], contract).code, 0);
     for (change, limit) in [("--none", 5), ("pro", 900), ("--none", 5)] {
         ok(&["plan", "sync", "new", change]);
-        assert_eq!(ok(&["peek", "monthly", "new", "-o", "json"]).json()["limit"], limit, "{change}");
+        assert_eq!(ok(&["peek", "monthly", "new", "-o", "json"]).json()["limits"][0]["limit"], limit, "{change}");
     }
     assert!(ok(&["explain", "new"]).stdout.contains("suspended, because the key's plan has changed"));
+    let edited = with_file(&["policy", "apply"], &contract.replace("plan = 'pro'", "reason = 'renewed'"));
+    assert!(edited.code == 1 && edited.stderr.contains("name the plan that it is for"), "{edited:?}");
+    let throttled = quorate(&cluster, &["override", "set", "monthly", "c3", "--window", "2s"]);
+    assert!(throttled.code == 1 && throttled.stderr.contains("give the override an end"), "{throttled:?}");
+    ok(&["override", "set", "monthly", "early", "--limit", "900"]);
+    let synced = ok(&["plan", "sync", "early", "pro", "--next-none", "--at", "4000000000"]).stderr;
+    assert!(synced.contains("only its lower numbers") && !synced.contains("hides"), "{synced}");
+
+    // The override covers the total too, but was set only to let the key go on.
+    ok(&["plan", "sync", "=SUM(1)", "pro"]);
+    ok(&["override", "set", "monthly", "=SUM(1)", "--limit", "950", "--until", "reset"]);
+    assert_eq!(ok(&["usage", "get", "monthly", "=SUM(1)", "-o", "json"]).json()["usage"][0]["plan"], "max");
     ok(&["plan", "unassign", "c1"]);
     assert_eq!(quorate(&cluster, &["plan", "unassign", "c1"]).code, 6);
 }
@@ -269,12 +281,13 @@ async fn command_line_follows_a_subscription() {
     shop.says("reset monthly a --yes -o json", r#""cleared":7"#);
     shop.says("plan assign b pro --anchor 2026-03-01T00:00:00+01:00[Europe/Copenhagen]", "zone Europe/Copenhagen");
 
-    for (key, flag, expected) in [("c", "", "the period had already ended"), ("d", "--end-period", "ended the running")]
+    for (key, flag, expected) in [("c", "", "c: no plan (before: plan pro"), ("d", "--end-period", "ended the running")]
     {
         shop.run(&format!("plan assign {key} pro --anchor {anchor}"), 0);
         shop.run(&format!("check monthly {key} --cost 5"), 0);
         shop.says(&format!("plan unassign {key} --at period-end --as-of {} {flag}", anchor - 60), expected);
     }
+    shop.says("usage get monthly c -o jsonl", r#""plan":"pro""#);
     shop.says("usage get monthly d -o jsonl", r#""used":5,"limit":1000000,"closing":true}"#);
 }
 

@@ -70,7 +70,16 @@ impl OverridePlan {
             plan.left_over = left_over_warning(name, file, active.as_slice(), listed.iter().map(parts));
         }
         for spec in &file.overrides {
-            let edit = OverrideEditView::new(spec, existing.get(&(&*spec.policy, &*spec.value.key)).copied(), now);
+            let stored = existing.get(&(&*spec.policy, &*spec.value.key)).copied();
+            let edit = OverrideEditView::new(spec, stored, now);
+            let is_ban = spec.value.limit.or(spec.value.capacity) == Some(0);
+            // Setting it again would give it to a key that has canceled.
+            if edit.is_change() && !is_ban && spec.value.plan.is_none() && stored.is_some_and(|it| it.plan.is_some()) {
+                let message = "override: its key has changed its plan since it was set; name the plan that it is for, as \
+                               with plan = \"pro\", or first remove it with `quorate override rm`";
+                let problem = Problem { file: escape::line(name).into(), line: spec.line, message: message.to_owned() };
+                return Err(PolicyFileError::Mistakes(vec![problem]).into());
+            }
             plan.to_set.extend(edit.is_change().then(|| NewOverride::of(&spec.policy, spec.value.clone())));
             plan.edits.push(edit);
         }

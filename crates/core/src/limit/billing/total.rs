@@ -102,7 +102,8 @@ impl EffectiveLimit<'_> {
     fn earlier_cover<'s>(&self, state: &'s State, window: &EndedWindow) -> Option<&'s Cover> {
         let earlier = state.record()?.cover()?;
         let (units, covered) = (window.used.saturating_sub(window.from_credits), self.covered_units(window));
-        let is_covered = window.plan.is_some() && units <= covered;
+        // An override that lets a downgraded key go on must not take the total from the plan that covers it.
+        let is_covered = window.plan.is_some() && (self.is_unlimited_with(None) || units <= self.base().size());
         (!is_covered && (units <= earlier.limit || covered < earlier.limit)).then_some(earlier)
     }
 

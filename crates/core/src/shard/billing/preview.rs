@@ -53,24 +53,25 @@ impl Shard {
         let scheduled = after.scheduled().map(|next| (&after.assignment, &next.target, next.at));
         for policy in self.policy_defs().iter().filter(|policy| !policy.plans.is_empty()) {
             let key = Key { fingerprint: command.fingerprint_under(policy.id), policy: policy.id };
+            let Some(mut whole) = self.keys.override_at(key, t).map(Arc::unwrap_or_clone) else { continue };
             for (old, new, at) in [present].into_iter().chain(scheduled) {
-                let Some(whole) = self.keys.override_at(key, t).filter(|it| it.until.is_none_or(|end| at < end)) else {
-                    continue;
-                };
-                let mut whole = Arc::unwrap_or_clone(whole);
-                if self.version().rules().planned_overrides && before.assignment.plan != new.plan {
-                    whole.plan.get_or_insert_with(|| before.assignment.plan.to_string());
-                }
-                let [was, value] = [old, new].map(|it| whole.in_force(policy, it.real().map(|it| &*it.plan)));
                 let (planned, numbers) = (policy.algorithm_for(new), policy.plan(&new.plan));
                 let is_named = numbers.or(policy.plan(&old.plan)).is_some();
+                if !is_named || old.plan == new.plan || whole.until.is_some_and(|end| end <= at) {
+                    continue;
+                }
+                let was = whole.in_force(policy, old.real().map(|it| &*it.plan));
+                if self.version().rules().planned_overrides {
+                    whole.plan.get_or_insert_with(|| old.plan.to_string());
+                }
+                let value = whole.in_force(policy, new.real().map(|it| &*it.plan));
                 let is_unlimited = numbers.is_some_and(|numbers| numbers.unlimited);
                 let hides = planned.overridden(&value) != planned
                     || ((value.unlimited || value.has_limits()) && value.unlimited != is_unlimited);
-                if is_named && value.settings().len() < was.settings().len() && old.plan == before.assignment.plan {
+                if value.settings().len() < was.settings().len() {
                     preview.suspended.push(policy.id);
                 }
-                if is_named && hides && old.plan != new.plan {
+                if hides && new.real().is_none_or(|it| whole.plan.as_deref() != Some(&*it.plan)) {
                     preview.overridden.push(policy.id);
                 }
             }

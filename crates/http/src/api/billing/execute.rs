@@ -64,7 +64,7 @@ fn all_added(results: Vec<Result<Credited, Error>>) -> Result<Vec<Credited>, Fai
     let Some((first, error)) = refused.first() else { return Ok(results.into_iter().flatten().collect()) };
     let places = Vec::from_iter(refused.iter().map(|(at, _)| at.to_string())).join(", ");
     let detail = format!("all lots were added but those at {places}; `lots[{first}]`: {error}");
-    Err(Failure::Refused(Problem::new(Problem::from(*error).code, detail)))
+    Err(Failure::Refused(Problem::partial(Problem::from(*error).code, detail)))
 }
 
 impl BillingCall {

@@ -113,6 +113,12 @@ pub fn check_override(policies: &PolicyDefs, wire: &v1::KeyOverride) -> Result<(
     if policy.excludes_override(&value) {
         return Err(invalid_override(wire, reasons::WINDOW_UNDER_CREDITS));
     }
+    let is_lasting = value.until.is_none() && wire.lifetime_us.is_none();
+    if is_lasting && value.window.is_some() && policy.record_usage && policy.algorithm.calendar().is_some() {
+        let problem = "a lasting window would end the key's billing period early, and removing it would start another; \
+                       give the override an end, or put the window in a plan";
+        return Err(invalid_override(wire, problem));
+    }
     policy.validate_override(&value).map_err(|problems| invalid_override(wire, problems))
 }
 

@@ -8,7 +8,7 @@ use quorate_proto::v1::{Assignment, PlanChange, ScheduledChange, Subscription, W
 use crate::check::CheckResult;
 use crate::common::coverage::{Coverage, Fault};
 use crate::workload::billing::Told;
-use crate::workload::billing::policies::MIN_LASTING_LIMIT;
+use crate::workload::billing::policies::{MIN_LASTING_LIMIT, PLAN_WITH_WINDOW, billed_limit};
 
 #[derive(Debug, Default)]
 pub(super) struct Terms {
@@ -17,6 +17,8 @@ pub(super) struct Terms {
     limit: Option<u64>,
     /// Whether the key may have left the plan under which it got that override, which may then be suspended.
     has_left_plan: bool,
+    /// Whether the key has ever had an override.
+    was_overridden: bool,
     /// The plans that the key has left, and a time after the last such change. An earlier total may name one of them.
     earlier_plans: BTreeSet<String>,
     changed_before_us: i64,
@@ -49,12 +51,19 @@ impl Terms {
     pub(super) fn check_ended(&self, row: &WindowUsage) -> CheckResult {
         let due = self.subscription.scheduled.as_ref().filter(|next| next.at_us < row.end_us);
         let last = plan_of(due.map_or(&self.subscription.assignment, |next| &next.assignment));
-        let was_replaced =
-            due.is_some_and(|next| row.start_us < next.at_us) && row.plan == plan_of(&self.subscription.assignment);
+        let was_replaced = due.is_some_and(|next| row.start_us < self.last_start_us(next))
+            && row.plan == plan_of(&self.subscription.assignment);
         if row.plan != last && !was_replaced && !self.was_left_in(row) {
             return Err(format!("{row:?} has the wrong plan under {self:?}"));
         }
         Ok(())
+    }
+
+    /// Returns a time before which the window starts that has the units from before `next`. A change of the key's window
+    /// moves them into the window that contains the change, which may start with it.
+    fn last_start_us(&self, next: &ScheduledChange) -> i64 {
+        let plans = [&self.subscription.assignment, &next.assignment].map(plan_of);
+        next.at_us + i64::from(self.limit.is_some() || plans.contains(&PLAN_WITH_WINDOW))
     }
 
     /// Returns whether the key may have left the plan that `row` names during its window.
@@ -116,11 +125,14 @@ impl Terms {
                 }
                 Told::SyncedStale { is_refused: true } => coverage.count(Fault::CreditsSyncRefused),
                 Told::SyncedStale { .. } => return Err("a sync with a stale revision was accepted".to_owned()),
-                Told::Overridden(limit) => (self.limit, self.has_left_plan) = (*limit, false),
+                Told::Overridden(limit) => {
+                    (self.limit, self.has_left_plan, self.was_overridden) = (*limit, false, true)
+                }
                 _ => {}
             }
         }
         let shows = |it: &Option<Assignment>| plan_of(it) == running.plan;
+        let last_start_us = self.subscription.scheduled.as_ref().map_or(0, |next| self.last_start_us(next));
         let Subscription { assignment, scheduled, .. } = &mut self.subscription;
         // The read was at some time within the window.
         let is_due = |next: &ScheduledChange| {
@@ -135,13 +147,14 @@ impl Terms {
             coverage.add(Fault::PeriodEndedEarly, (due.end_period && due.at_us == running.start_us).into());
             let old = std::mem::replace(assignment, due.assignment);
             if plan_of(&old) != plan_of(assignment) {
-                self.note_change(plan_of(&old), due.at_us);
+                self.note_change(plan_of(&old), last_start_us);
             }
         }
         let Subscription { assignment, scheduled, .. } = &self.subscription;
         let may_be_due = scheduled.as_ref().is_some_and(|next| next.at_us < running.end_us);
         let units = running.used.saturating_sub(running.from_credits());
-        let is_covered = assignment.is_some() && !may_be_due && running.limit.is_none_or(|limit| units <= limit);
+        let own_limit = if self.was_overridden { billed_limit(plan_of(assignment)) } else { running.limit };
+        let is_covered = assignment.is_some() && !may_be_due && own_limit.is_none_or(|limit| units <= limit);
         let names_earlier_plan = !shows(assignment) && !is_covered && self.was_left_in(running);
         let names_next_plan =
             may_be_due && is_unclear && scheduled.as_ref().is_some_and(|next| shows(&next.assignment));

@@ -235,7 +235,8 @@ impl Operator {
         let lifetime_us = (!door.one_in(3)).then(|| door.random.random_range(200_000..4_000_000));
         if lifetime_us.is_none() {
             value.limit = Some(door.random.random_range(MIN_LASTING_LIMIT..1_000_000));
-            value.window = door.one_in(2).then(|| secs(door.random.random_range(1..5)));
+            let has_calendar = policy == super::policies::BILLED[2].0;
+            value.window = (door.one_in(2) && !has_calendar).then(|| secs(door.random.random_range(1..5)));
         } else if door.one_in(8) {
             value.unlimited = true;
         } else {

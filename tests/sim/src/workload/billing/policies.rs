@@ -21,7 +21,9 @@ pub const CLOSING_ROWS: usize = 64;
 /// A policy that decisions leave out, although callers list it.
 pub(super) const DISABLED: &str = "unbilled";
 /// The plans. The second has its own short window, and the third is unlimited.
-pub(super) const PLANS: [&str; 3] = ["trial", "pro", "enterprise"];
+pub(super) const PLANS: [&str; 3] = ["trial", PLAN_WITH_WINDOW, "enterprise"];
+/// The plan that has its own window.
+pub const PLAN_WITH_WINDOW: &str = "pro";
 /// The lowest limit of an override without an end. All other limits are lower.
 pub const MIN_LASTING_LIMIT: u64 = 1_000;
 
@@ -47,6 +49,11 @@ pub(in crate::workload) fn prepaid(changes: usize) -> [PolicyDef; 3] {
     [topped_up, wallet, disabled()]
 }
 
+/// Returns the limit of `plan` under the policies of [`BILLED`], or `None` if it has none.
+pub fn billed_limit(plan: &str) -> Option<u64> {
+    PLANS.into_iter().zip([12, 60]).find(|(name, _)| *name == plan).map(|(_, limit)| limit)
+}
+
 fn daily(limit: u64) -> AlgorithmDef {
     AlgorithmDef::calendar_window(limit, Calendar::new(Period::Day, "UTC").expect("the time zone exists"))
 }
@@ -70,8 +77,7 @@ fn billed(changes: usize) -> [PolicyDef; 3] {
         policy.final_after = Some(Micros(final_after_ms[changes % 4] * 1_000));
         policy.keep_usage = Some(secs(3_600));
         let [mut trial, mut pro, mut enterprise] = PLANS.map(|_| Override::default());
-        trial.limit = Some(12);
-        pro.limit = Some(60);
+        (trial.limit, pro.limit) = (billed_limit(PLANS[0]), billed_limit(PLANS[1]));
         pro.window = (!is_calendar).then(|| secs([3, 2][changes % 2]));
         enterprise.unlimited = true;
         for (plan, numbers) in PLANS.into_iter().zip([trial, pro, enterprise]) {

@@ -95,6 +95,12 @@ impl ServiceCall {
                 let lots = read.map_err(|status| charged(status, true))?.lots;
                 expires_us = lots.into_iter().find(|lot| lot.id == change.id).and_then(|lot| lot.expires_us);
             }
+            // A batch writes its lines faster than a collector reads them. Its repeat is logged too.
+            if changes.len() > 1 && !quorate_http::stderr::has_room().await {
+                let problem = "the node's log takes no more lines, so these lots could not be recovered after a restore; \
+                               check its reader, and send them again";
+                return Err(charged(Status::unavailable(problem), true));
+            }
             let event = credit_log::Event { at: self.now(), key_hash: self.state.erasure_hash(&change.key) };
             credit_log::write(event, policy, change, expires_us.map(Stamp), !credited.changed);
         }
