@@ -272,7 +272,8 @@ test("a subscription is converted, canceled and resumed", async () => {
   assert.deepEqual(await collect(client.planMembers("trial")), []);
   await client.unschedulePlan("acme");
   assert.deepEqual(await collect(client.planMembers("pro")), [{ key: "acme", plan: "pro", anchor }]);
-  assert.deepEqual(await client.resetOutcome("billed", "acme"), { hadState: true, cleared: 30 });
+  await assert.rejects(client.reset("billed", "acme"), { code: "needs_force" });
+  assert.deepEqual(await client.resetOutcome("billed", "acme", { force: true }), { hadState: true, cleared: 30 });
   await assert.rejects(client.unassignPlan("acme", { at: Date.now() }), { code: "malformed", message: /milliseconds/ });
   await assert.rejects(client.unassignPlan("acme", { at: new Date("soon") }), { code: "malformed" });
 });

@@ -59,7 +59,9 @@ def test_conversion_and_cancellation_keep_their_totals() -> None:
     client.adjust("billed", "acme", 2)
     rows = [(row.plan, row.used, row.ended) for row in client.usage("billed", "acme")]
     assert rows == [("trial", 7, True), ("paid", 30, True), (None, 2, False)]
-    assert [client.reset_outcome("billed", "acme").cleared for _ in range(2)] == [2, None]
+    with pytest.raises(NeedsForceError):
+        client.reset("billed", "acme")
+    assert [client.reset_outcome("billed", "acme", force=True).cleared for _ in range(2)] == [2, None]
 
 
 def test_results_of_changes_can_be_written_as_json(client: Client) -> None:
