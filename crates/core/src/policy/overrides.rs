@@ -80,6 +80,11 @@ impl Override {
             || self.refill.or(self.rate).is_some()
     }
 
+    /// Returns whether the override only changes the allowance of the period that is due to `end`. A ban does not.
+    pub(crate) fn lasts_for_period(&self, end: Option<Stamp>) -> bool {
+        end.is_some() && self.until == end && !self.sets_pace() && self.limit != Some(0)
+    }
+
     /// Returns the part of the override that applies to a key that has `plan` or none. Unless the override belongs to that
     /// plan, those are its anchor, and the numbers that are lower than both plans'.
     ///

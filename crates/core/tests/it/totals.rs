@@ -249,7 +249,9 @@ impl Billing {
             _ => value.window = Some(Micros(self.random.pick(&[1, 10, 30]) * self.scale / 10)),
         }
         if !self.random.one_in(4) {
-            value.until = Some(Stamp(self.now + 1 + self.random.up_to(3 * self.scale as u64) as i64));
+            let later = Stamp(self.now + 1 + self.random.up_to(3 * self.scale as u64) as i64);
+            let period_end = self.meter.key().period_end().filter(|_| self.random.one_in(3));
+            value.until = Some(period_end.map_or(later, |end| Stamp(end as i64)));
         }
         self.meter.set_override(Some(value.clone()));
         decision(self.run(ShardCommand::SetOverride { policy, key, value: value.into(), top_up: false }).1);

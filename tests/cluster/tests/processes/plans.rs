@@ -279,6 +279,12 @@ async fn command_line_follows_a_subscription() {
     shop.run("check monthly a --cost 7", 0);
     assert!(shop.run("reset monthly a", 7).contains("`quorate adjust`"));
     shop.says("reset monthly a --yes -o json", r#""cleared":7"#);
+    for (key, limit, later) in [("raised", 2_000_000, 1_000_000), ("banned", 0, 0)] {
+        shop.run(&format!("plan sync {key} pro --anchor {anchor}"), 0);
+        shop.run(&format!("override set monthly {key} --limit {limit} --until reset"), 0);
+        shop.run(&format!("plan sync {key} pro --anchor {}", anchor + 86_400), 0);
+        shop.says(&format!("usage get monthly {key} -o jsonl"), &format!(r#""used":0,"limit":{later}"#));
+    }
     shop.says("plan assign b pro --anchor 2026-03-01T00:00:00+01:00[Europe/Copenhagen]", "zone Europe/Copenhagen");
 
     for (key, flag, expected) in [("c", "", "c: no plan (before: plan pro"), ("d", "--end-period", "ended the running")]

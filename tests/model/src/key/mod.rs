@@ -580,7 +580,11 @@ impl Key {
         {
             value.plan.get_or_insert(old_plan);
         }
+        let ends_override = period.is_some_and(|it| it.ends) && self.has_override_of_period();
         self.change(|key| {
+            if ends_override {
+                (key.overridden, key.whole_override) = (None, None);
+            }
             (key.assignment, key.planned, key.period) = (assignment, planned, period.and_then(|it| it.period));
             key.apply_override(policy);
         });

@@ -78,6 +78,14 @@ impl Key {
         self.overridden = Some(value);
     }
 
+    /// Returns whether the override changes only the limit, for the rest of the period, and is no ban.
+    pub(super) fn has_override_of_period(&self) -> bool {
+        let is_of_limit = |it: &Override| it.window.is_none() && it.anchor.is_none() && it.limit != Some(0);
+        self.version.rules().lasting_periods
+            && self.whole_override.as_ref().is_some_and(is_of_limit)
+            && self.override_end().is_some_and(|end| self.period_end() == Some(end))
+    }
+
     fn has_temporary_pace(&self) -> bool {
         self.override_end().is_some() && !self.own_rule().preserves_charges_under(&self.rule())
     }

@@ -136,7 +136,7 @@ impl Keys {
         let t = transition.at;
         let [old, new] = [before, transition.target.real()].map(|it| self.installed.limit_for_change(at, it));
         let (from, rules) = (old.algorithm(&state), self.version.rules());
-        let overridden = self.override_after(&old, &new, &state);
+        let mut overridden = self.override_after(&old, &new, &state);
         let PeriodChange { ends: ends_period, period } = if rules.lasting_periods {
             let must_end = !transition.is_synced && transition.ends_period(old.policy, before, None);
             let follows_plan = overridden.as_ref().is_none_or(|it| it.value.until.is_some() || !it.value.sets_pace());
@@ -145,6 +145,10 @@ impl Keys {
             let ends = transition.ends_period(old.policy, before, state.overridden().map(|value| &**value));
             PeriodChange { ends, period: None }
         };
+
+        if ends_period && rules.lasting_periods {
+            overridden.take_if(|it| it.whole().lasts_for_period(old.own(&state).next_reset(t)));
+        }
 
         // Only a record can tell that a window has started later than its calendar says.
         if ends_period
