@@ -98,8 +98,11 @@ impl Override {
     #[must_use]
     pub fn in_force(&self, policy: &PolicyDef, plan: Option<&str>) -> Override {
         let whole = Override { plan: None, ..self.clone() };
+        if crate::planted!(SuspendedOverrideNeverResumes) && self.plan.is_some() && self.plan.as_deref() == plan {
+            return whole.lowering(policy, plan.and_then(|plan| policy.plan(plan)));
+        }
         match self.plan.as_deref() {
-            Some(own) if Some(own) != plan || crate::planted!(SuspendedOverrideNeverResumes) => {
+            Some(own) if Some(own) != plan => {
                 let lowering = |plan: &str| whole.lowering(policy, policy.plan(plan));
                 lowering(own).shared_with(&lowering(plan.unwrap_or_default()))
             }
@@ -125,7 +128,10 @@ impl Override {
             return lower;
         }
         for own in [&mut lower.limit, &mut lower.capacity, &mut lower.queue] {
-            own.take_if(|own| *own >= units.max(1) || crate::planted!(PlanChangeSuspendsLowerLimit));
+            if crate::planted!(PlanChangeSuspendsLowerLimit) {
+                *own = None;
+            }
+            own.take_if(|own| *own >= units.max(1));
         }
         for own in [&mut lower.refill, &mut lower.rate] {
             own.take_if(|own| base.rate().is_some_and(|usual| !own.is_slower_than(usual)));
