@@ -190,6 +190,9 @@ bench-split *args: (bench-cluster "split" args)
 # Measures the memory of a million assigned keys, and latency while their plan is edited and their usage exported.
 bench-plans *args: (bench-cluster "plans" args)
 
+# Measures importing, exporting and reconciling the credits of a million customers.
+bench-books *args: (bench-cluster "books" args)
+
 # Measures how 1,000 clients recover from faults, and how each administrative call delays checks.
 bench-stalls *args: (bench-cluster "stalls" args)
 

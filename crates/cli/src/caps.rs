@@ -26,8 +26,8 @@ pub(crate) const TABLE_ROWS: usize = 10_000;
 pub(crate) const RECOVERY_BYTES: u64 = 1 << 30;
 /// Maximum number of batches of credits that a command has in flight.
 pub(crate) const CREDIT_BATCHES: usize = 4;
-/// Maximum number of unreadable lines that `credits recover` lists. The rest are only counted.
-pub(crate) const RECOVERY_UNREADABLE_LINES: usize = 1_000;
+/// Maximum number of unreadable lines, and of failed changes, that `credits recover` lists as text. The rest are only counted.
+pub(crate) const RECOVERY_LISTED_PROBLEMS: usize = 1_000;
 /// Maximum size of the file of contexts: room for about 3,000.
 pub(crate) const CONTEXTS_FILE_BYTES: u64 = 1 << 20;
 /// Maximum length of a context's name.

@@ -33,7 +33,7 @@ pub(crate) enum Code {
     Unhealthy = 9,
     /// The cluster accepted the operation and is still working on it, but `--wait` or the call's timeout expired.
     Unfinished = 10,
-    /// `credits reconcile` found a customer whose books do not add up.
+    /// `credits reconcile` found a customer whose books do not add up, or a gap between the exports.
     Unbalanced = 11,
 }
 

@@ -57,8 +57,10 @@ pub const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The bytes of log lines that may wait for the reader of standard error.
 pub(crate) const STDERR_QUEUE_BYTES: usize = 1 << 20;
-/// The time for which a process that exits or panics waits for that reader.
+/// The time for which a process that exits or panics waits for that reader to take a line.
 pub(crate) const STDERR_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most times that it does so. A service manager allows a node 30 s for its whole stop.
+pub(crate) const STDERR_FLUSH_ROUNDS: u32 = 15;
 /// The longest time for which a writer waits for room in that queue.
 pub(crate) const STDERR_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -39,10 +39,10 @@ pub fn print_line(line: &str) {
     flush();
 }
 
-/// Waits a limited time until the queued lines are written.
+/// Waits a limited time until the queued lines are written, as long as the reader takes any.
 pub fn flush() {
     if let Some(queue) = QUEUE.get() {
-        queue.flush(caps::STDERR_FLUSH_TIMEOUT);
+        queue.flush(caps::STDERR_FLUSH_TIMEOUT, caps::STDERR_FLUSH_ROUNDS);
     }
 }
 
@@ -93,6 +93,7 @@ struct State {
     lines: VecDeque<Box<[u8]>>,
     bytes: usize,
     dropped: u64,
+    written: u64,
     /// Whether a line is queued or being written.
     is_busy: bool,
     /// Whether a flush has timed out since the queue was last drained. Further ones then do not wait.
@@ -138,9 +139,21 @@ impl Queue {
         tokio::time::timeout(caps::STDERR_STALL_TIMEOUT, drained).await.is_ok()
     }
 
-    fn flush(&self, timeout: Duration) {
-        let waited = self.is_drained.wait_timeout_while(self.state(), timeout, |it| it.is_busy && !it.is_stalled);
-        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+    /// Waits up to `rounds` times for `timeout`. The last round is for the notice of the lines that are given up.
+    fn flush(&self, timeout: Duration, rounds: u32) {
+        let mut state = self.state();
+        for left in (0..rounds).rev() {
+            let written = state.written;
+            let waited = self.is_drained.wait_timeout_while(state, timeout, |it| it.is_busy && !it.is_stalled);
+            (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            if !state.is_busy || state.written == written {
+                break;
+            }
+            while left == 1 && state.lines.len() > 1 {
+                state.pop();
+                state.dropped += 1;
+            }
+        }
         state.is_stalled = state.is_busy;
     }
 
@@ -161,6 +174,7 @@ impl Queue {
         loop {
             let written = out.write_all(&self.next_line());
             let mut state = self.state();
+            state.written += u64::from(written.is_ok());
             if written.is_err() {
                 state.dropped += 1;
             } else if state.lines.is_empty() && state.dropped > reported {
@@ -185,8 +199,8 @@ mod tests {
         let (reader, writer) = io::pipe().unwrap();
         let queue = Queue::spawn(writer).unwrap();
         (0..=LINES).for_each(|number| queue.push(format!("{number:0999}\n").as_bytes()));
-        queue.flush(Duration::from_millis(1));
-        queue.flush(Duration::from_secs(3_600));
+        queue.flush(Duration::from_millis(1), 1);
+        queue.flush(Duration::from_secs(3_600), 1);
         assert!(queue.state().bytes <= caps::STDERR_QUEUE_BYTES);
 
         let numbers = BufReader::new(reader).lines().map(|line| line.unwrap().parse::<u64>().unwrap());
@@ -206,11 +220,31 @@ mod tests {
     }
 
     #[test]
+    #[allow(clippy::disallowed_methods, reason = "the queue has a thread of its own")]
+    fn flush_outwaits_a_slow_reader() {
+        struct Slow;
+        impl Write for Slow {
+            fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+                thread::sleep(Duration::from_millis(10));
+                Ok(line.len())
+            }
+            fn flush(&mut self) -> io::Result<()> {
+                Ok(())
+            }
+        }
+        let queue = Queue::spawn(Slow).unwrap();
+        (0..250).for_each(|_| queue.push(b"line\n"));
+        queue.flush(Duration::from_secs(2), 100);
+        let State { written, dropped, .. } = *queue.state();
+        assert_eq!((written, dropped), (250, 0));
+    }
+
+    #[test]
     fn flush_waits_for_the_write_and_a_failed_one_counts_as_dropped() {
         let queue = Queue::spawn(io::Cursor::new([0; 4])).unwrap();
         queue.push(b"one\n");
         queue.push(b"two\n");
-        queue.flush(Duration::from_secs(60));
+        queue.flush(Duration::from_secs(60), 1);
         assert_eq!(queue.state().dropped, 1);
     }
 }

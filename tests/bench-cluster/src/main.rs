@@ -14,6 +14,7 @@
 //! These benchmarks are not a CI gate: nothing here fails for being slow.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "prints a report and progress")]
 
+mod books;
 mod cases;
 mod contenders;
 mod durable;
@@ -91,6 +92,8 @@ enum Benchmark {
     Split(split::Args),
     /// Measure the memory of assigned keys, and the effect of editing their plan and exporting their usage
     Plans(plans::Args),
+    /// Measure importing, exporting and reconciling the credits of many customers
+    Books(books::Args),
     /// Measure how a fleet of clients recovers from faults, and how administrative calls delay checks
     Stalls(stalls::Args),
     /// Measure how throughput and capacity grow as nodes with a CPU quota join
@@ -177,6 +180,7 @@ fn main() -> ExitCode {
         Benchmark::Snapshot(args) => snapshot::run(&args),
         Benchmark::Split(args) => split::run(&args),
         Benchmark::Plans(args) => plans::run(&args),
+        Benchmark::Books(args) => books::run(&args),
         Benchmark::Stalls(args) => stalls::run(&args),
         Benchmark::Scale(args) => scale::run(&args),
         Benchmark::Overload(args) => overload::run(&args),

@@ -156,12 +156,12 @@ async fn phase<T>(paced: &Paced, name: &str, work: impl Future<Output = Result<T
 }
 
 /// Runs `command`, and returns its peak resident memory.
-async fn run_to_end(mut command: std::process::Command) -> Result<u64, String> {
+pub(crate) async fn run_to_end(mut command: std::process::Command) -> Result<u64, String> {
     let (mut child, mut peak) = (command.spawn().map_err(|error| format!("cannot start quorate: {error}"))?, 0);
     loop {
         match child.try_wait().map_err(|error| error.to_string())? {
             Some(status) if status.success() => return Ok(peak),
-            Some(status) => return Err(format!("the export failed: {status}")),
+            Some(status) => return Err(format!("{command:?} failed: {status}")),
             None => peak = peak_resident(child.id()).unwrap_or(peak),
         }
         sleep(Duration::from_millis(10)).await;

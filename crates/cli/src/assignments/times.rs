@@ -96,6 +96,9 @@ pub(crate) fn parse_when<T: From<Stamp> + Default>(
         )),
         Err(_) if names::is(text, "period-end") => Ok(period_end),
         Err(_) if names::is(text, default) => Ok(T::default()),
+        Err(InvalidTime::Syntax | InvalidTime::Unit) => Err(ArgumentError::Rule(
+            "expected a time such as 2026-03-15T10:22:00Z, Unix seconds from 1990 to 2100, or period-end".into(),
+        )),
         Err(error) => Err(ArgumentError::Rule(format!("it is not period-end, nor a time: {error}").into())),
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct ImportArgs {
 #[derive(Default, Serialize)]
 struct ImportView {
     dry_run: bool,
-    /// The rows of the file.
+    /// The distinct lots in the file.
     lots: u64,
     /// The units of the lots that were added, or in a dry run of all.
     units: u128,
@@ -58,8 +58,8 @@ impl View for ImportView {
 
 pub(crate) async fn run(global: &Global, ImportArgs { policy, file, dry_run, layout }: ImportArgs) -> Outcome {
     let admin = connect::admin(global)?;
-    let lots =
-        lots::read(&file, &layout).map_err(|problems| Failure::failed(format!("{problems}; nothing was changed")))?;
+    let lots = lots::read(&file, &policy, &layout)
+        .map_err(|problems| Failure::failed(format!("{problems}; nothing was changed")))?;
     let mut view = ImportView { dry_run, lots: lots.len() as u64, ..ImportView::default() };
     let units = |(_, lot): &Lot| u128::from(lot.units.unwrap_or(0));
     if dry_run {

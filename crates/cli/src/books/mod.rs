@@ -18,6 +18,7 @@ mod tests;
 
 use std::path::PathBuf;
 
+use jiff::civil::Date;
 use quorate_core::text::escape;
 use quorate_proto::v1;
 
@@ -68,8 +69,9 @@ pub(crate) async fn export(global: &Global, policy: &str) -> Outcome {
     Ok(Code::Ok)
 }
 
-/// Prints the sums of the keys that do not add up in `files`, or of `all`.
-pub(crate) fn reconcile(format: Format, files: &[PathBuf], all: bool) -> Outcome {
+/// Prints the sums of the keys that do not add up in `files`, or of `all`. A gap between exports fails it, unless the day
+/// before it is `accepted`.
+pub(crate) fn reconcile(format: Format, files: &[PathBuf], all: bool, accepted: &[Date]) -> Outcome {
     let mut ledger = Ledger::new(caps::LEDGER_RUN_BYTES);
     for file in files {
         let name = file.display();
@@ -84,12 +86,14 @@ pub(crate) fn reconcile(format: Format, files: &[PathBuf], all: bool) -> Outcome
     if ledger.rows == 0 {
         return Err(Failure::failed("these files have no rows, so nothing was reconciled"));
     }
-    for (policy, day) in ledger.gaps() {
-        note(&escape::line(&format!(
-            "quorate: warning: {policy} has no export for over {GAP_DAYS} days after {day}, so the sums may lack purchases \
-             that were made and spent meanwhile"
-        )));
-    }
+    let gaps = ledger.gaps().filter(|(_, day)| !accepted.contains(day)).map(|(policy, day)| {
+        escape::line(&format!(
+            "quorate: {policy} has no export for over {GAP_DAYS} days after {day}, so the sums may lack lots and totals of \
+             that time; pass the missing files, or compare that time with your payments and pass --accept-gap {day}"
+        ))
+        .into_owned()
+    });
+    let gaps = Vec::from_iter(gaps);
     let mut listing = Listing::new(format);
     let (mut keys, mut wrong) = (0, 0);
     let mut latest = String::new();
@@ -104,8 +108,11 @@ pub(crate) fn reconcile(format: Format, files: &[PathBuf], all: bool) -> Outcome
         }
     }
     listing.finish_with(&[("checked", keys), ("unbalanced", wrong)])?;
+    gaps.iter().for_each(|gap| note(gap));
     if wrong > 0 {
         note(&format!("quorate: keys that do not add up: {} of {}; {CAUSES}", count(wrong), count(keys)));
+    }
+    if wrong > 0 || !gaps.is_empty() {
         return Ok(Code::Unbalanced);
     }
     note(&format!("keys that add up: all {}; the latest export is of {latest}", count(keys)));

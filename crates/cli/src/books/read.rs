@@ -4,10 +4,12 @@ use std::io;
 use std::path::Path;
 
 use csv::StringRecord;
+use serde_json::Value;
 
 use super::UNFINISHED;
 use super::ledger::{Ledger, LedgerError};
 use super::row::ExportRow;
+use crate::input::json::Picker;
 use crate::input::lines::{Line, Lines};
 use crate::input::names::quoted;
 use crate::input::source::Source;
@@ -28,6 +30,10 @@ pub(super) enum ReadError {
     Row(u64, String),
     #[error("line {0} has bytes that are invalid in its encoding; save the file as UTF-8")]
     InvalidBytes(u64),
+    #[error(
+        "line {0} was converted from CSV, and its key has kept the apostrophe that guards it there; pass the CSV file"
+    )]
+    Converted(u64),
     #[error("line {0}: {1}")]
     Ledger(u64, LedgerError),
 }
@@ -48,7 +54,9 @@ pub(super) fn read(path: &Path, ledger: &mut Ledger) -> Result<(), ReadError> {
 }
 
 fn read_json(lines: &mut Lines, ledger: &mut Ledger) -> Result<(), ReadError> {
-    let mut line = Line::default();
+    let mut picker = Picker::new(ExportRow::SUMMED.iter().map(|name| (*name).to_owned()));
+    let (mut line, mut values) = (Line::default(), vec![String::new(); ExportRow::SUMMED.len()]);
+    let mut cells = Cells::new();
     while lines.next_into(&mut line)? {
         if line.text.trim() == UNFINISHED {
             return Err(ReadError::Unfinished);
@@ -56,18 +64,26 @@ fn read_json(lines: &mut Lines, ledger: &mut Ledger) -> Result<(), ReadError> {
         if line.has_invalid_bytes {
             return Err(ReadError::InvalidBytes(line.number));
         }
-        let row = serde_json::from_str(&line.text);
-        let row = row.map_err(|error| ReadError::Row(line.number, quoted(&error.to_string())))?;
-        ledger.add(row).map_err(|error| ReadError::Ledger(line.number, error))?;
+        picker.pick(&line, &mut values).map_err(|error| ReadError::Row(line.number, error.to_string()))?;
+        if is_converted_with_guard(&line.text, &values[1]) {
+            return Err(ReadError::Converted(line.number));
+        }
+        let (names, amounts) = values.split_at(ExportRow::FIRST_AMOUNT);
+        cells.add_to(ledger, line.number, names, amounts.iter().map(String::as_str))?;
     }
     Ok(())
+}
+
+/// Returns whether `line` is an `open` row that no export in JSON has, and its `key` has the form of a guarded one.
+fn is_converted_with_guard(line: &str, key: &str) -> bool {
+    let is_converted = |row: Value| row["kind"] == "open" && !(row["id"] == "" && row["start"].is_null());
+    key.starts_with('\'') && unguarded(key) != key && serde_json::from_str(line).is_ok_and(is_converted)
 }
 
 fn read_csv(table: &Table, lines: &mut Lines, ledger: &mut Ledger) -> Result<(), ReadError> {
     let places = ExportRow::SUMMED.iter().map(|name| table.column(name).map_err(ReadError::Column));
     let places: Vec<usize> = places.collect::<Result<_, _>>()?;
-    let header = StringRecord::from(ExportRow::SUMMED);
-    let (mut skipped, mut cells) = (None, StringRecord::new());
+    let (mut skipped, mut cells) = (None, Cells::new());
     let mut rows = table.rows(lines, |line| skipped = Some(line.number))?;
     if let Some(number) = skipped {
         return Err(ReadError::Row(number, "it comes before the header".into()));
@@ -87,13 +103,37 @@ fn read_csv(table: &Table, lines: &mut Lines, ledger: &mut Ledger) -> Result<(),
             _ => return Err(ReadError::Row(number, "its cells do not match the header".into())),
         }
         let (names, amounts) = places.split_at(ExportRow::FIRST_AMOUNT);
-        cells.clear();
-        cells.extend(names.iter().map(|place| unguarded(rows.exact_cell(*place))));
-        cells.extend(amounts.iter().map(|place| without_zero_fraction(rows.cell(*place))));
-        let row = cells.deserialize(Some(&header)).map_err(|error| ReadError::Row(number, bad_cell(&error, &cells)))?;
-        ledger.add(row).map_err(|error| ReadError::Ledger(number, error))?;
+        let names = names.iter().map(|place| unguarded(rows.exact_cell(*place)));
+        cells.add_to(ledger, number, names, amounts.iter().map(|place| rows.cell(*place)))?;
     }
     Ok(())
+}
+
+/// The buffer through which the texts of a line become a row.
+struct Cells {
+    header: StringRecord,
+    texts: StringRecord,
+}
+
+impl Cells {
+    fn new() -> Cells {
+        Cells { header: StringRecord::from(ExportRow::SUMMED), texts: StringRecord::new() }
+    }
+
+    fn add_to<'a>(
+        &mut self,
+        ledger: &mut Ledger,
+        line: u64,
+        names: impl IntoIterator<Item: AsRef<str>>,
+        amounts: impl Iterator<Item = &'a str>,
+    ) -> Result<(), ReadError> {
+        self.texts.clear();
+        self.texts.extend(names);
+        self.texts.extend(amounts.map(without_zero_fraction));
+        let row = self.texts.deserialize(Some(&self.header));
+        let row = row.map_err(|error| ReadError::Row(line, bad_cell(&error, &self.texts)))?;
+        ledger.add(row).map_err(|error| ReadError::Ledger(line, error))
+    }
 }
 
 /// Turns the `100.0` of pandas into `100`.

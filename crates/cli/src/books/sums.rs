@@ -25,6 +25,9 @@ pub(super) struct Sums {
     unseen: i128,
     /// The instant of the last export that has the key.
     pub(super) at: String,
+    /// Whether that export lacks the key's `open` row, which is its last.
+    #[serde(skip)]
+    pub(super) is_cut: bool,
 }
 
 impl Sums {
@@ -49,7 +52,7 @@ impl Sums {
     }
 
     pub(super) fn adds_up(&self) -> bool {
-        self.difference == 0 && self.unseen == 0
+        self.difference == 0 && self.unseen == 0 && !self.is_cut
     }
 
     fn amounts(&self) -> [i128; 9] {

@@ -7,7 +7,9 @@ use quorate_proto::v1;
 use super::ledger::Ledger;
 use super::read::read;
 use super::row::ExportRow;
+use crate::exit::Code;
 use crate::listing::{Row as _, csv_line};
+use crate::output::Format;
 
 const DAY_US: i64 = 86_400_000_000;
 
@@ -141,4 +143,56 @@ fn exports_that_were_joined_add_up_like_separate_files() {
         assert!(apart.lines().nth(1).unwrap().starts_with("p,b,9,0,0,9,0,0,0,0,9,"), "{apart}");
         assert_eq!(reconcile(&[files.concat()]), apart);
     }
+}
+
+#[test]
+fn rounded_times_and_the_json_of_pandas_name_the_same_things() {
+    let added = v1::CreditLot { added_at_us: Some(20_000 * DAY_US + 999_600), ..lot("7", 9, 4, 0) };
+    let rows = export("12", 20_001, vec![added], vec![total(20_031, 5, false)], 0);
+    let (good, start) = (csv(&rows), "2024-10-04T00:00:00.9996Z");
+    assert!(good.contains(start), "{good}");
+    let expected = "p,12,9,5,0,4,5,5,0,0,0,2024-10-05T00:00:00.000000Z";
+    let records = r#"[{"policy":"p","key":12,"kind":"lot","id":7.0,"start":1728000000999,"at":1728086400000,"units":9,
+        "spent":5,"lost":0,"left":4.0,"used":0,"from_credits":0,"debt":0,"end":null}]"#;
+    let json = format!("{{\"rows\":{}}}\n", serde_json::to_string(&rows).unwrap());
+    for saved in [
+        good.replace(start, "2024-10-04T00:00:00.999Z"),
+        good.replace(start, "2024-10-04 00:00:01+00"),
+        records.repeat(2),
+        json.repeat(3),
+    ] {
+        assert_eq!(reconcile(&[good.clone(), saved.clone()]), expected, "{saved}");
+    }
+    assert!(reconcile(&[format!("{json}{{\"rows\":")]).contains("does not end"));
+    assert!(reconcile(&[good.replace(",12,", ",,")]).starts_with("line 2: the lot has no key"));
+    assert!(reconcile(&[good.replace(",7,", ",,")]).starts_with("line 2: the lot has no key or no ID"));
+}
+
+#[test]
+fn gap_fails_the_command_until_it_is_accepted() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, [1, 41].map(|day| csv(&export("a", day, Vec::new(), Vec::new(), 0))).concat()).unwrap();
+    let run = |day| super::reconcile(Format::Jsonl, &[file.path().into()], false, &[jiff::civil::date(1970, 1, day)]);
+    assert_eq!([run(3), run(2)], [Ok(Code::Unbalanced), Ok(Code::Ok)]);
+}
+
+#[test]
+fn copy_that_has_changed_the_names_doubles_nothing() {
+    let rows = export("007", 1, vec![lot("1001", 9, 4, 0)], vec![total(31, 5, false)], 0);
+    let good = csv(&rows);
+    assert_eq!(reconcile(&[good.clone(), good.replace(",1001,", ",1001.0,")]), reconcile(&[good]));
+    let guarded = serde_json::to_string(&rows).unwrap().replace("\"007", "\"'007");
+    assert!(reconcile(std::slice::from_ref(&guarded)).starts_with("p,''007,9,"));
+    assert!(reconcile(&[guarded.replace(r#""id":"""#, r#""id":null"#)]).starts_with("line 2 was converted from CSV"));
+}
+
+#[test]
+fn export_that_ends_before_a_keys_open_row_does_not_add_up() {
+    let rows = export("a", 1, vec![lot("pack", 9, 9, 0)], Vec::new(), 0);
+    let codes = [&rows[..1], &rows].map(|rows| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, csv(rows)).unwrap();
+        super::reconcile(Format::Jsonl, &[file.path().into()], false, &[])
+    });
+    assert_eq!(codes, [Ok(Code::Unbalanced), Ok(Code::Ok)]);
 }

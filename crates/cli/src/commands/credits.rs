@@ -81,6 +81,9 @@ pub(crate) enum CreditsCommand {
         /// List the sums of every key
         #[arg(long)]
         all: bool,
+        /// Accept that exports are missing for over 39 days after this day; can be repeated
+        #[arg(long, value_name = "DATE")]
+        accept_gap: Vec<jiff::civil::Date>,
     },
     /// After a restore, send the adds and voids that only the nodes' logs have; it is safe to repeat
     Recover(super::recover::RecoverArgs),
@@ -103,7 +106,9 @@ pub(super) async fn run(global: &Global, command: CreditsCommand) -> Outcome {
         }
         CreditsCommand::Import(args) => Box::pin(books::import::run(global, args)).await,
         CreditsCommand::Export { policy } => books::export(global, &policy).await,
-        CreditsCommand::Reconcile { files, all } => books::reconcile(global.output, &files, all),
+        CreditsCommand::Reconcile { files, all, accept_gap } => {
+            books::reconcile(global.output, &files, all, &accept_gap)
+        }
         CreditsCommand::Recover(args) => super::recover::run(global, args).await,
         CreditsCommand::Get { policy, key } => get(global, policy, &key).await,
         CreditsCommand::Ls { policy, below, lots } => {

@@ -2,7 +2,6 @@
 
 use clap::Args;
 use quorate_client::ResetOutcome;
-use quorate_core::reasons;
 use quorate_core::text::escape;
 use serde::Serialize;
 
@@ -74,7 +73,7 @@ pub(crate) async fn run(global: &Global, args: ResetArgs) -> Outcome {
     let key = Box::pin(connect::counted_key(global, Some(&policy), key)).await;
     let outcome = connect::reset(global, &policy, &key, yes).await;
     let ResetOutcome { had_state, cleared, .. } = outcome.map_err(|mut failure| {
-        if failure.message.contains(reasons::RESET_NEEDS_FORCE) {
+        if failure.code == Code::Conflict {
             failure.message += " with --yes";
         }
         failure

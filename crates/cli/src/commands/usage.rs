@@ -24,7 +24,7 @@ pub(crate) enum UsageCommand {
         /// List only usage of at least this, such as 80% of the key's limit, or 5000 units
         #[arg(long, value_name = "AMOUNT", value_parser = parse_threshold)]
         over: Option<Portion>,
-        /// List each key's ended windows: the last three for 40 days, or all within the policy's keep_usage
+        /// List each key's ended windows: those of the last 40 days, or of the policy's keep_usage
         #[arg(long)]
         ended: bool,
         /// List only the usage under this plan

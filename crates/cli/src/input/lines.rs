@@ -157,8 +157,8 @@ impl Splitter {
         let decoder =
             DecodeReaderBytesBuilder::new().encoding(converted).utf8_passthru(true).strip_bom(true).build(input);
         (head, input) = peek(Box::new(decoder))?;
-        if array_name.is_some_and(|name| array::starts(&head, name)) {
-            (head, input) = peek(Box::new(Items::new(input)))?;
+        if let Some(name) = array_name.filter(|name| array::starts(&head, name)) {
+            (head, input) = peek(Box::new(Items::new(input, name)))?;
         }
         // A file whose lines end with CR can still have a line feed inside a cell.
         let count = |ending| head.iter().filter(|byte| **byte == ending).count();

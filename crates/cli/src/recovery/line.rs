@@ -20,9 +20,10 @@ const EVENTS: &str = "quorate_node::services::keys::credit_log::events";
 
 /// The start of a node's line in text: its time and its level.
 static HEADER: LazyLock<Regex> = LazyLock::new(|| {
-    let header = r"([0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9:.]{8,18}Z) +(?:TRACE|DEBUG|INFO|WARN|ERROR) ";
-    Regex::new(header).expect("the pattern is valid")
+    Regex::new(&format!("({TIME_PATTERN}) +(?:TRACE|DEBUG|INFO|WARN|ERROR) ")).expect("the pattern is valid")
 });
+/// The time in a node's line.
+const TIME_PATTERN: &str = "[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9:.]{8,18}Z";
 
 /// The content of a line.
 #[derive(Debug, PartialEq, Eq)]
@@ -133,8 +134,7 @@ pub(super) fn tells_of_loss(line: &str, since_us: i64) -> bool {
         let notice = r"log lines were dropped because|Suppressed [0-9]+ messages from \S*quorated";
         Regex::new(notice).expect("the pattern is valid")
     });
-    static TIME: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new(r"[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9:.]{8,18}Z").expect("the pattern is valid"));
+    static TIME: LazyLock<Regex> = LazyLock::new(|| Regex::new(TIME_PATTERN).expect("the pattern is valid"));
     let time = || TIME.find(line)?.as_str().parse::<jiff::Timestamp>().ok();
     NOTICE.is_match(line) && time().is_none_or(|at| at.as_microsecond() >= since_us)
 }

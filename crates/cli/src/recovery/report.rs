@@ -107,7 +107,7 @@ impl Report {
 
     pub(super) fn unreadable(&mut self, place: Place, problem: String) {
         self.unreadable_lines += 1;
-        if self.unreadable.len() < caps::RECOVERY_UNREADABLE_LINES {
+        if self.unreadable.len() < caps::RECOVERY_LISTED_PROBLEMS {
             self.unreadable.push(LineView { place, problem });
         }
     }
@@ -173,9 +173,13 @@ impl Report {
         if unlisted > 0 {
             notes.push(format!("{} more lines are unreadable", human::count(unlisted)));
         }
-        for ChangeView { action, policy, key, id, place, problem, .. } in self.failed.iter().chain(&self.doubtful) {
+        let (failed, others) = self.failed.split_at(self.failed.len().min(caps::RECOVERY_LISTED_PROBLEMS));
+        for ChangeView { action, policy, key, id, place, problem, .. } in failed.iter().chain(&self.doubtful) {
             let problem = problem.as_deref().unwrap_or_default();
             notes.push(format!("{place}: did not {action} lot {id} of {policy} {key}: {problem}"));
+        }
+        if !others.is_empty() {
+            notes.push(format!("{} more changes have failed; -o json lists all", human::count(others.len() as u64)));
         }
         if !self.doubtful.is_empty() {
             notes.push("compare the doubtful changes with your exports; if all are missing, pass --force".to_owned());

@@ -152,9 +152,10 @@ pub(crate) struct AssignedView {
     pub(crate) warnings: Vec<WarningView>,
     #[serde(skip)]
     keeps_schedule: bool,
-    /// Whether the change had `--end-period`, and has taken effect.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) ended_period: bool,
+    ended_period: bool,
+    #[serde(skip)]
+    ended_policies: Vec<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) dry_run: bool,
 }
@@ -167,7 +168,7 @@ pub(crate) struct WarningView {
 }
 
 impl From<PlanChangeResult> for AssignedView {
-    fn from(PlanChangeResult { previous, current, ignored, warnings, .. }: PlanChangeResult) -> Self {
+    fn from(PlanChangeResult { previous, current, ignored, ended_periods, warnings, .. }: PlanChangeResult) -> Self {
         let keeps_schedule = previous.scheduled == current.scheduled;
         let warnings =
             warnings.into_iter().map(|it| WarningView { code: it.code, policy: it.policy, message: it.message });
@@ -180,7 +181,8 @@ impl From<PlanChangeResult> for AssignedView {
             ignored,
             warnings: warnings.collect(),
             keeps_schedule,
-            ended_period: false,
+            ended_period: !ended_periods.is_empty(),
+            ended_policies: ended_periods,
             dry_run: false,
         }
     }
@@ -206,7 +208,8 @@ impl View for AssignedView {
         };
         let mut text = format!("{}: {} ({before})\n", escape::line(&self.key), describe(&self.current));
         if self.ended_period {
-            text += "ended the running period under each calendar policy of these plans\n";
+            let policies = self.ended_policies.join(", ");
+            text += &format!("ended the running period under {policies}, and started one with a whole allowance\n");
         }
         if let Some(dropped) = &self.dropped {
             text += &format!("dropped the scheduled change: {}\n", dropped.summary());
@@ -242,6 +245,13 @@ pub(crate) struct ImportedView {
     pub(crate) keys: u64,
     pub(crate) added: u64,
     pub(crate) changed: u64,
+    /// The keys whose running period ends.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(crate) ended_periods: u64,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 impl View for ImportedView {
@@ -249,6 +259,10 @@ impl View for ImportedView {
         let [keys, added, changed] = [self.keys, self.added, self.changed].map(count);
         let unchanged = count(self.keys - self.added - self.changed);
         let mut text = format!("{added} added, {changed} changed, {unchanged} unchanged\n");
+        if self.ended_periods > 0 {
+            let keys = count(self.ended_periods);
+            text += &format!("keys that start a new period, with a whole allowance: {keys}\n");
+        }
         if self.dry_run {
             text += &format!("nothing was changed: this was a dry run; valid keys: {keys}\n");
         }

@@ -122,7 +122,7 @@ fn validated(mut policies: Vec<PolicyDef>) -> Result<Vec<PolicyDef>, Error> {
         }
     }
     for policy in &mut policies {
-        let completed = policy.validate().and_then(|()| policy.clone().with_retention());
+        let completed = policy.clone().with_retention();
         *policy = completed.map_err(|problem| Error::invalid(format!("policy {:?}: {problem}", policy.name)))?;
     }
     for (at, policy) in policies.iter().enumerate() {

@@ -1,5 +1,5 @@
-//! Keeps a key's count while an override that has an end gives it another window. A shorter window would otherwise forget
-//! the count, and the key would get a new allowance when the override ends.
+//! Keeps a key's count while an override gives it another window. A shorter window would otherwise forget the count, and
+//! the key would get a new allowance when the override ends or is removed.
 //!
 //! This is for policies that record nothing. A record sets its [total](super::billing::total) aside instead.
 
@@ -9,9 +9,9 @@ use crate::policy::AlgorithmDef;
 use crate::units::Stamp;
 
 impl EffectiveLimit<'_> {
-    /// Returns whether an override that has an end changes the key's window or rate.
-    pub(super) fn has_temporary_pace(&self, state: &State) -> bool {
-        state.override_end().is_some() && !self.algorithm(state).has_same_pace(&self.base())
+    /// Returns whether an override changes the key's window or rate.
+    pub(crate) fn has_overridden_pace(&self, state: &State) -> bool {
+        state.overridden().is_some() && !self.algorithm(state).has_same_pace(&self.base())
     }
 
     /// Returns the key's usage in its own window, if an override that is about to be set may have to set it aside.
@@ -28,7 +28,7 @@ impl EffectiveLimit<'_> {
         if crate::planted!(ShortOverrideForgetsCount) {
             return;
         }
-        if self.has_temporary_pace(state) && !count.is_recovered(&self.own(state), t) {
+        if self.has_overridden_pace(state) && !count.is_recovered(&self.own(state), t) {
             state.annotate().aside = Some(Box::new(count));
         }
     }
@@ -37,7 +37,7 @@ impl EffectiveLimit<'_> {
     /// changes the window, the key gets that count back, unless it has a larger one.
     pub(super) fn carry_aside(&self, state: &mut State, old: &AlgorithmDef, t: Stamp) {
         let Some(aside) = state.annotate().aside.take().filter(|_| !self.policy.record_usage) else { return };
-        if self.has_temporary_pace(state) {
+        if self.has_overridden_pace(state) {
             state.annotate().aside = Some(Box::new(aside.migrate(old, &self.own(state), t)));
             return;
         }

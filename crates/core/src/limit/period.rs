@@ -129,7 +129,7 @@ impl EffectiveLimit<'_> {
     }
 
     /// Returns whether the key has usage in its own window, which may be set aside.
-    fn has_count(&self, state: &State, t: Stamp) -> bool {
+    pub(crate) fn has_count(&self, state: &State, t: Stamp) -> bool {
         let asides = [state.annotations().and_then(|it| it.aside.as_deref()), state.record().and_then(|it| it.aside())];
         match asides.into_iter().flatten().next() {
             Some(aside) => !aside.is_recovered(&self.own(state), t),

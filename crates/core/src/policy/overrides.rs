@@ -85,6 +85,17 @@ impl Override {
         end.is_some() && self.until == end && !self.sets_pace() && self.limit != Some(0)
     }
 
+    /// Ties an override that names no plan to the plan that its key leaves, unless neither of the two names `policy`. An
+    /// empty name is no plan.
+    pub(crate) fn leave_plan(&mut self, policy: &PolicyDef, [from, to]: [&str; 2]) {
+        if crate::planted!(OverrideOutlastsPlan) {
+            return;
+        }
+        if from != to && policy.plan(from).or(policy.plan(to)).is_some() {
+            self.plan.get_or_insert_with(|| from.to_owned());
+        }
+    }
+
     /// Returns the part of the override that applies to a key that has `plan` or none. Unless the override belongs to that
     /// plan, those are its anchor, and the numbers that are lower than both plans'.
     ///

@@ -8,7 +8,7 @@ use crate::caps;
 use crate::units::Micros;
 
 impl PolicyDef {
-    /// Returns the policy with the default `final_after` and `keep_usage`, if it records usage and lacks them.
+    /// [Validates](Self::validate) the policy, and returns it with the default `final_after` and `keep_usage`, if it records usage and lacks them.
     ///
     /// ```
     /// use quorate_core::{AlgorithmDef, Micros, PolicyDef};
@@ -18,8 +18,10 @@ impl PolicyDef {
     /// ```
     ///
     /// # Errors
-    /// Fails if a window of the policy or of a plan is so short that a key cannot keep enough totals for a default.
+    /// Fails if the policy is invalid, if a window of it or of a plan is so short that a key cannot keep enough totals
+    /// for a default, or if a plan replaces the calendar by which usage is recorded.
     pub fn with_retention(self) -> Result<PolicyDef, PolicyProblems> {
+        self.validate()?;
         let windows = self.plans.iter().filter_map(|plan| plan.numbers.window).chain(self.algorithm.window());
         let shortest = windows.min().unwrap_or_default();
         let completed = self.clone().with_any_retention();
@@ -37,6 +39,15 @@ impl PolicyDef {
                 );
                 problems.push(FieldProblem { field, message });
             }
+        }
+        let has_periods = self.record_usage && self.algorithm.calendar().is_some();
+        for limit in self.plans.iter().filter(|limit| has_periods && limit.numbers.window.is_some()) {
+            let message = format!(
+                "the window of plan {:?} would end a key's billing period early, and leaving the plan would start another; \
+                 put that window in a second policy",
+                limit.plan
+            );
+            problems.push(FieldProblem { field: "calendar", message });
         }
         PolicyProblems::check(problems).map(|()| completed)
     }

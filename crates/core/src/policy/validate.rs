@@ -58,7 +58,15 @@ impl PolicyDef {
     /// # Errors
     /// Returns all violations.
     pub fn validate_override(&self, value: &Override) -> Result<(), PolicyProblems> {
-        self.validate_override_up_to(value, caps::UNITS)
+        self.validate_override_up_to(value, caps::UNITS)?;
+        // A shard accepts such an override, because its log may have one.
+        let cuts_total = |window| self.algorithm.calendar().is_some() || Some(window) < self.algorithm.window();
+        if self.record_usage && value.until.is_none() && value.window.is_some_and(cuts_total) {
+            let message = "a lasting window would end the key's billing period early, and removing it would start \
+                           another; give the override an end, or limit the rate with a second policy";
+            return PolicyProblems::check(vec![FieldProblem { field: "window", message: message.to_owned() }]);
+        }
+        Ok(())
     }
 
     pub(crate) fn validate_override_up_to(&self, value: &Override, units: u64) -> Result<(), PolicyProblems> {

@@ -272,8 +272,8 @@ impl InstalledPolicies {
         if self.version.rules().subscriptions {
             limit.track(state, t);
         }
-        let has_end = value.as_ref().is_some_and(|value| value.until.is_some() && value.sets_pace());
-        let count = has_end.then(|| limit.count_to_set_aside(state, t)).flatten();
+        let sets_pace = value.as_ref().is_some_and(|value| value.sets_pace());
+        let count = sets_pace.then(|| limit.count_to_set_aside(state, t)).flatten();
         let carried = limit.carried(state, t);
         let value = value.map(|value| HashedOverride::under(&limit, value));
         state.set_override((&limit.base(), self.version), value, t, position, self.void_before(at, member));

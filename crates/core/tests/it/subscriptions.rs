@@ -106,6 +106,77 @@ fn override_with_a_short_window_keeps_the_total() {
     assert_eq!([19, 18].map(|cost| decision(charge(&mut fixture, 0, cost)).allowed), [false, true]);
 }
 
+fn set_override(fixture: &mut Fixture, value: Override) {
+    let (policy, key) = (POLICY, fingerprint(0, 0));
+    decision(fixture.operate(ShardCommand::SetOverride { policy, key, value: value.into(), top_up: false }));
+}
+
+#[test]
+fn removing_a_lasting_short_window_does_not_renew_a_quota() {
+    let mut fixture = with_policies(&BILLED.replace("record_usage = true", "").replace("final_after = '1h'", ""));
+    charge(&mut fixture, 0, 70);
+    let mut value = Override::new(key_text(0));
+    (value.limit, value.window) = (Some(2), Some(Micros(SECOND)));
+    set_override(&mut fixture, value);
+    fixture.now = HOUR;
+    fixture.operate(ShardCommand::RemoveOverride { policy: POLICY, key: fingerprint(0, 0) });
+    assert_eq!([31, 30].map(|cost| decision(charge(&mut fixture, 0, cost)).allowed), [false, true]);
+}
+
+#[test]
+fn count_that_is_aside_follows_the_subscription() {
+    let returns = [PlanChange::unassign(key_text(0)), to_plan(0, "free", 0)].to_vec();
+    for (changes, left) in [(returns, 30), (vec![to_plan(0, "free", 1)], 100)] {
+        let mut fixture = with_policies(&BILLED.replace("record_usage = true", "").replace("final_after = '1h'", ""));
+        change(&mut fixture, to_plan(0, "free", 0));
+        charge(&mut fixture, 0, 70);
+        let mut value = Override::new(key_text(0));
+        (value.limit, value.window) = (Some(2), Some(Micros(SECOND)));
+        set_override(&mut fixture, value);
+        fixture.now = HOUR;
+        changes.into_iter().for_each(|one| change(&mut fixture, one));
+        fixture.now = 2 * HOUR;
+        fixture.operate(ShardCommand::RemoveOverride { policy: POLICY, key: fingerprint(0, 0) });
+        assert_eq!([left + 1, left].map(|cost| decision(charge(&mut fixture, 0, cost)).allowed), [false, true]);
+    }
+}
+
+#[test]
+fn window_that_would_cut_a_recorded_total_is_refused() {
+    let read = |text: &str| policy::file::parse_file(text, "test").and_then(|file| file.with_retention("test"));
+    let daily = BILLED.replace("calendar = 'day'", "window = '1d'");
+    for (policy, window, is_refused) in [(BILLED, "2d", true), (&daily, "3h", true), (&daily, "2d", false)] {
+        let text = format!("override = [{{ policy = 'p', key = 'k', window = '{window}' }}]\n{policy}");
+        assert_eq!(read(&text).is_err_and(|it| it[0].message.contains("a lasting window")), is_refused, "{text}");
+    }
+    let problems = read(&BILLED.replace("limits.p = {}", "limits.p.window = '3h'")).unwrap_err();
+    assert!(problems[0].message.contains("the window of plan \"free\""), "{problems:?}");
+}
+
+#[test]
+fn override_until_the_reset_follows_a_period_whose_end_moves() {
+    for (anchor_hour, end_hour) in [(-20, 28), (-23, 25), (-27, 21)] {
+        let mut fixture = with_policies(BILLED);
+        change(&mut fixture, to_plan(0, "free", 0));
+        fixture.now = 10 * HOUR;
+        charge(&mut fixture, 0, 70);
+        let mut value = Override::new(key_text(0));
+        (value.limit, value.until) = (Some(500), Some(Stamp(DAY)));
+        set_override(&mut fixture, value);
+        let ends_period = |fixture: &Fixture, hour| {
+            let command = plan_command(to_plan(0, "free", hour));
+            fixture.shard.billing().preview(Stamp(fixture.now), &command).0.unwrap().ended_periods == [POLICY]
+        };
+        assert_eq!([anchor_hour, 9].map(|hour| ends_period(&fixture, hour)), [false, true]);
+        change(&mut fixture, to_plan(0, "free", anchor_hour));
+        let limits = [-1, 0].map(|offset| {
+            fixture.now = end_hour * HOUR + offset;
+            decision(charge(&mut fixture, 0, 1)).limits[0].limit
+        });
+        assert_eq!(limits, [500, 100], "{anchor_hour}");
+    }
+}
+
 #[test]
 fn total_that_counts_again_takes_no_correction_of_a_final_one() {
     let with_window = |window| BILLED.replace("calendar = 'day'", window).replace("final_after = '1h'", "");

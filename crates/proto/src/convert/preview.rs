@@ -27,7 +27,10 @@ pub fn preview_to_wire(shard: &Shard, now: Stamp, command: &Assign) -> Result<(v
             let current = Some(subscription_to_wire(&preview.after));
             warnings.splice(..0, effect_warnings(shard.policy_defs(), &preview));
             let tag_keys = preview.tag_keys.map(|keys| keys as u32);
-            Ok((v1::PlanChangeResult { previous, current, ignored: false, warnings, tag_keys }, !preview.is_redundant))
+            let ended = preview.ended_periods.iter().filter_map(|id| shard.policy_defs().get(*id));
+            let ended_periods = ended.map(|policy| policy.name.clone()).collect();
+            let result = v1::PlanChangeResult { previous, current, ignored: false, warnings, tag_keys, ended_periods };
+            Ok((result, !preview.is_redundant))
         }
         Err(refusal) if refusal.reason() == Some(Reason::StaleChange) => Ok((
             v1::PlanChangeResult { current: previous.clone(), previous, ignored: true, warnings, ..Default::default() },

@@ -12081,6 +12081,9 @@ pub struct PlanChangeResult {
     /// If the change adds the key, the number of others that count against the maximum for its `{tag}`.
     #[prost(uint32, optional, tag = "5")]
     pub tag_keys: ::core::option::Option<u32>,
+    /// The policies under which the change ends the running period now, and starts an empty one.
+    #[prost(string, repeated, tag = "6")]
+    pub ended_periods: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// An effect of a change that its author may not expect.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -159,7 +159,10 @@ async fn exports_account_for_every_purchase_across_periods_a_split_and_killed_le
     keep_export(&cluster, directory.path(), &mut files);
     files.reverse();
     let columns = ["units", "used", "spent", "debt", "from_credits"];
-    let kept = sums(&cluster, &format!("credits reconcile --all {}", files.join(" ")), columns);
+    let refused = run("quorate", ["credits", "reconcile"].into_iter().chain(files.iter().map(String::as_str)));
+    let (_, day) =
+        refused.stderr.trim().rsplit_once("--accept-gap ").filter(|_| refused.code == 11).expect("a gap fails it");
+    let kept = sums(&cluster, &format!("credits reconcile --all --accept-gap {day} {}", files.join(" ")), columns);
     for (customer, expected) in books.into_iter().enumerate() {
         let [bought, used, ..] = kept[&format!("c{customer}")];
         assert_eq!(Books { bought, used }, expected, "c{customer}");

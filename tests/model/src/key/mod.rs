@@ -580,14 +580,21 @@ impl Key {
         {
             value.plan.get_or_insert(old_plan);
         }
-        let ends_override = period.is_some_and(|it| it.ends) && self.has_override_of_period();
+        let is_of_period = self.has_override_of_period();
+        let count = self.count_to_set_aside().filter(|_| !self.has_overridden_pace());
+        let ends_override = is_of_period && period.is_some_and(|it| it.ends);
         self.change(|key| {
             if ends_override {
                 (key.overridden, key.whole_override) = (None, None);
             }
             (key.assignment, key.planned, key.period) = (assignment, planned, period.and_then(|it| it.period));
+            let end = key.period_end().filter(|_| is_of_period);
+            if let Some((value, end)) = key.whole_override.as_mut().zip(end) {
+                value.until = Some(quorate_core::Stamp(end.try_into().expect("a period ends within range")));
+            }
             key.apply_override(policy);
         });
+        self.set_aside(count.map(|count| count.change(self.now, self.own_rule())));
         if top_up {
             self.top_up(before);
         }

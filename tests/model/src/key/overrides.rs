@@ -3,6 +3,7 @@
 use quorate_core::{Override, PolicyDef};
 
 use super::Key;
+use crate::limiter::Limiter;
 use crate::numbers::Time;
 use crate::rule::Rule;
 
@@ -54,12 +55,9 @@ impl Key {
     pub fn set_override(&mut self, value: Option<Override>, top_up: bool) {
         let (before, now) = (self.rule(), self.now);
         let value = value.filter(|value| value.until.is_none_or(|until| Time::from(until.0) > now));
-        let may_set_aside = self.version.rules().counts_set_aside && !self.is_recorded && self.aside.is_none();
-        let count = self.usage.clone().change(now, self.own_rule());
+        let count = self.count_to_set_aside();
         self.change(|key| (key.overridden, key.whole_override) = (value.clone(), value));
-        if may_set_aside && self.has_temporary_pace() && count.used().is_some() && !count.is_new() {
-            self.aside = Some(count);
-        }
+        self.set_aside(count);
         if top_up && self.overridden.is_some() {
             self.top_up(before);
         }
@@ -86,14 +84,26 @@ impl Key {
             && self.override_end().is_some_and(|end| self.period_end() == Some(end))
     }
 
-    fn has_temporary_pace(&self) -> bool {
-        self.override_end().is_some() && !self.own_rule().preserves_charges_under(&self.rule())
+    pub(super) fn count_to_set_aside(&self) -> Option<Limiter> {
+        let may_set_aside = self.version.rules().counts_set_aside && !self.is_recorded && self.aside.is_none();
+        may_set_aside.then(|| self.usage.clone().change(self.now, self.own_rule()))
+    }
+
+    /// Sets `count` aside, if an override now changes the key's window.
+    pub(super) fn set_aside(&mut self, count: Option<Limiter>) {
+        if let Some(count) = count.filter(|it| self.has_overridden_pace() && it.used().is_some() && !it.is_new()) {
+            self.aside = Some(count);
+        }
+    }
+
+    pub(super) fn has_overridden_pace(&self) -> bool {
+        self.overridden.is_some() && !self.own_rule().preserves_charges_under(&self.rule())
     }
 
     /// Takes the count that is aside through a change. Once the key has its own windows again, the larger count holds.
     pub(super) fn carry_aside(&mut self) {
         let Some(aside) = self.aside.take().filter(|_| !self.is_recorded) else { return };
-        if self.has_temporary_pace() {
+        if self.has_overridden_pace() {
             self.aside = Some(aside.change(self.now, self.own_rule()));
             return;
         }

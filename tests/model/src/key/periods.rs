@@ -76,7 +76,8 @@ impl Key {
         let must_end = change.end_period && matches!(self.policy, Rule::Calendar { .. });
         let mut after = self.clone();
         after.assign_in(None, change.assignment.clone(), policy, false);
-        let sets_windows = |it: &Override| it.until.is_none() && (it.window.is_some() || it.anchor.is_some());
+        let sets_windows =
+            |it: &Override| it.until.is_none() && ((it.window.is_some() && self.is_recorded) || it.anchor.is_some());
         let follows_plan = self.version.rules().lasting_periods && !after.overridden.as_ref().is_some_and(sets_windows);
         let (Rule::Calendar { calendar, .. }, true) = (after.own_rule(), follows_plan) else {
             return PeriodChange { ends: must_end, period: None };

@@ -64,7 +64,9 @@ impl OverrideRequest {
                 (value.capacity, value.refill) = (Some(amount), Some(rate((3 * amount + 1, 7))));
             }
             _ => {
-                value.window = random.random::<bool>().then(|| secs(random.random_range(2..6)));
+                // Nodes refuse a lasting window that is shorter than that of a recorded total.
+                let shortest = if policy == PLANNED[0] { 3 } else { 2 };
+                value.window = random.random::<bool>().then(|| secs(random.random_range(shortest..6)));
                 value.limit = (value.window.is_none() || random.random()).then_some(amount);
             }
         }

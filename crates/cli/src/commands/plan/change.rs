@@ -55,7 +55,6 @@ pub(super) async fn run(
         return Err(Failure::new(Code::NotFound, format!("the key {key:?} has no plan; {advice}")));
     }
     let mut view = AssignedView::from(result.clone());
-    view.ended_period = change.end_period && result.current.assignment != result.previous.assignment;
     if let Some((new, written)) = change.assignment().zip(anchor)
         && !result.ignored
         && let Some(warning) = zones::warning(admin, &new.plan, &written).await

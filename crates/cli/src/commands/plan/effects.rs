@@ -13,14 +13,15 @@ use crate::assignments::Row;
 pub(super) struct Effect {
     pub(super) previous: Subscription,
     pub(super) current: Subscription,
+    pub(super) ends_period: bool,
     pub(super) warnings: Vec<PlanWarning>,
     /// If the row adds its key, the number of keys that its `{tag}` already has.
     pub(super) tag_keys: Option<u32>,
 }
 
 impl From<PlanChangeResult> for Effect {
-    fn from(PlanChangeResult { previous, current, warnings, tag_keys, .. }: PlanChangeResult) -> Self {
-        Effect { previous, current, warnings, tag_keys }
+    fn from(PlanChangeResult { previous, current, ended_periods, warnings, tag_keys, .. }: PlanChangeResult) -> Self {
+        Effect { previous, current, ends_period: !ended_periods.is_empty(), warnings, tag_keys }
     }
 }
 
@@ -109,6 +110,6 @@ pub(super) async fn from_listing<'a>(
             true => previous.clone(),
             false => Subscription::new(row.key(), assignment),
         };
-        Effect { previous, current, warnings: Vec::new(), tag_keys }
+        Effect { previous, current, ends_period: false, warnings: Vec::new(), tag_keys }
     }))
 }

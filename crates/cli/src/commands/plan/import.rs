@@ -125,8 +125,9 @@ impl Tally<'_> {
         }
     }
 
-    fn add(&mut self, row: &Row, Effect { previous, current, warnings, .. }: &Effect) {
+    fn add(&mut self, row: &Row, Effect { previous, current, ends_period, warnings, .. }: &Effect) {
         self.view.keys += 1;
+        self.view.ended_periods += u64::from(*ends_period);
         if previous != current {
             match previous.plans().next() {
                 Some(_) => self.view.changed += 1,

@@ -20,6 +20,8 @@ pub struct PlanChangeResult {
     pub current: Subscription,
     /// Whether the change was ignored, because it is older than the key's last one.
     pub ignored: bool,
+    /// The policies under which the change ends the running period now, and starts an empty one.
+    pub ended_periods: Vec<String>,
     /// The effects that the caller may not expect.
     pub warnings: Vec<PlanWarning>,
     /// If the change adds the key, the number of others that count against the maximum for its `{tag}`.
@@ -53,6 +55,7 @@ impl PlanChangeResult {
             previous: subscription(wire.previous)?,
             current: subscription(wire.current)?,
             ignored: wire.ignored,
+            ended_periods: wire.ended_periods,
             warnings: wire.warnings.into_iter().map(warning).collect(),
             tag_keys: wire.tag_keys,
         })

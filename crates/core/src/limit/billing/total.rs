@@ -67,7 +67,7 @@ impl EffectiveLimit<'_> {
         if crate::planted!(ShortOverrideEndsTotal) {
             return false;
         }
-        self.policy.record_usage && self.has_temporary_pace(state)
+        self.policy.record_usage && state.override_end().is_some() && self.has_overridden_pace(state)
     }
 
     /// Returns the key's total in the window that contains `t`, or `None` unless its algorithm is a fixed window. It has the

@@ -160,9 +160,8 @@ impl Shard {
             if let Some(whole) = self.keys.override_at(resolved.key, now).filter(|value| value.until.is_none()) {
                 let [own, plan] = [stored, Some(assignment)].map(|it| it?.real().map(|it| &*it.plan));
                 let mut whole = Override::clone(&whole);
-                if self.version().rules().planned_overrides && own != plan {
-                    // The key is about to leave the override's plan.
-                    whole.plan.get_or_insert_with(|| own.unwrap_or_default().to_owned());
+                if self.version().rules().planned_overrides {
+                    whole.leave_plan(policy, [own, plan].map(Option::unwrap_or_default));
                 }
                 let value = whole.in_force(policy, plan);
                 from = if value.sets_pace() { t } else { from };

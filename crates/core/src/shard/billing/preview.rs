@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::member::Member;
+use super::member::{Member, Transition};
 use crate::answer::Refusal;
 use crate::command::{Assign, AssignKind};
 use crate::ids::PolicyId;
@@ -21,6 +21,8 @@ pub struct AssignPreview {
     pub after: Subscription,
     /// Whether the shard would store nothing new, not even a time.
     pub is_redundant: bool,
+    /// The policies under which the change ends the running period now, and starts an empty one.
+    pub ended_periods: Vec<PolicyId>,
     /// The policies under which the key's override hides numbers of the new plan, or of the scheduled one.
     pub overridden: Vec<PolicyId>,
     /// The policies under which a part of the key's override is suspended by the change, or by the scheduled one.
@@ -40,11 +42,25 @@ pub enum OrderWarning {
 }
 
 impl Shard {
+    fn ended_periods(&self, command: &Assign, before: &Member, after: &Member, t: Stamp) -> Vec<PolicyId> {
+        if before.assignment == after.assignment {
+            return Vec::new();
+        }
+        let transition = Transition::to(after, command, t);
+        let planned = self.policy_defs().iter().filter(|policy| !policy.plans.is_empty());
+        planned
+            .filter_map(|policy| self.keys.resolve_key_at(policy.id, command.fingerprint_under(policy.id), t).ok())
+            .filter(|resolved| self.keys.would_end_period(resolved, before.current(), &transition))
+            .map(|resolved| resolved.key.policy)
+            .collect()
+    }
+
     fn preview_change(&self, command: &Assign, before: &Member, after: &Member, t: Stamp) -> AssignPreview {
         let joins = before.is_absent() && !after.is_absent();
         let mut preview = AssignPreview {
             after: after.subscription(),
             is_redundant: after == before,
+            ended_periods: self.ended_periods(command, before, after, t),
             overridden: Vec::new(),
             suspended: Vec::new(),
             tag_keys: joins.then(|| self.keys.assignments.with_ring(command.ring).count()),
@@ -54,6 +70,9 @@ impl Shard {
         for policy in self.policy_defs().iter().filter(|policy| !policy.plans.is_empty()) {
             let key = Key { fingerprint: command.fingerprint_under(policy.id), policy: policy.id };
             let Some(mut whole) = self.keys.override_at(key, t).map(Arc::unwrap_or_clone) else { continue };
+            if preview.ended_periods.contains(&policy.id) && self.keys.has_override_of_period(key, t) {
+                continue;
+            }
             for (old, new, at) in [present].into_iter().chain(scheduled) {
                 let (planned, numbers) = (policy.algorithm_for(new), policy.plan(&new.plan));
                 let is_named = numbers.or(policy.plan(&old.plan)).is_some();
@@ -62,7 +81,7 @@ impl Shard {
                 }
                 let was = whole.in_force(policy, old.real().map(|it| &*it.plan));
                 if self.version().rules().planned_overrides {
-                    whole.plan.get_or_insert_with(|| old.plan.to_string());
+                    whole.leave_plan(policy, [&old.plan, &new.plan]);
                 }
                 let value = whole.in_force(policy, new.real().map(|it| &*it.plan));
                 let is_unlimited = numbers.is_some_and(|numbers| numbers.unlimited);

@@ -16,7 +16,7 @@ use super::states::Loaded;
 use crate::ids::Position;
 use crate::key::Fingerprint;
 use crate::limit::{EffectiveLimit, HashedOverride, PeriodChange, State, UsageRecord, VoidBefore};
-use crate::policy::{AlgorithmDef, Assignment, PolicyDef};
+use crate::policy::{AlgorithmDef, Assignment, Override, PolicyDef};
 use crate::shard::billing::member::{Member, Transition};
 use crate::table::Key;
 use crate::units::{Cost, Micros, Stamp};
@@ -136,19 +136,7 @@ impl Keys {
         let t = transition.at;
         let [old, new] = [before, transition.target.real()].map(|it| self.installed.limit_for_change(at, it));
         let (from, rules) = (old.algorithm(&state), self.version.rules());
-        let mut overridden = self.override_after(&old, &new, &state);
-        let PeriodChange { ends: ends_period, period } = if rules.lasting_periods {
-            let must_end = !transition.is_synced && transition.ends_period(old.policy, before, None);
-            let follows_plan = overridden.as_ref().is_none_or(|it| it.value.until.is_some() || !it.value.sets_pace());
-            old.change_period(&new, &state, (must_end, follows_plan), t, || self.latest_end(before, t))
-        } else {
-            let ends = transition.ends_period(old.policy, before, state.overridden().map(|value| &**value));
-            PeriodChange { ends, period: None }
-        };
-
-        if ends_period && rules.lasting_periods {
-            overridden.take_if(|it| it.whole().lasts_for_period(old.own(&state).next_reset(t)));
-        }
+        let (PeriodChange { ends: ends_period, period }, overridden) = self.foresee([&old, &new], transition, &state);
 
         // Only a record can tell that a window has started later than its calendar says.
         if ends_period
@@ -172,6 +160,9 @@ impl Keys {
         }
 
         let carried = old.carried(&state, t);
+        // A suspended window may apply again.
+        let may_resume = overridden.is_some() && !old.has_overridden_pace(&state);
+        let count = may_resume.then(|| Some((old.count_to_set_aside(&state, t)?, old.own(&state)))).flatten();
         if period.is_some() || state.annotations().is_some() {
             let annotated = state.annotate();
             (annotated.period, annotated.overridden) = (period, overridden);
@@ -193,6 +184,10 @@ impl Keys {
             *usage = std::mem::replace(usage, State::NEW).migrate(&from, &to, t);
         }
         new.carry(&mut state, carried, t);
+        if let Some((count, own)) = count {
+            let count = count.migrate(&own, &new.own(&state), t);
+            new.set_count_aside(&mut state, count, t);
+        }
         if transition.top_up && matches!(to, AlgorithmDef::TokenBucket { .. }) {
             new.adjust(&mut state, t, -(to.size().saturating_sub(from.size()) as i64), self.position);
         }
@@ -200,24 +195,62 @@ impl Keys {
         state
     }
 
-    /// Returns the override that a key with `state` has after a change from the limit `old` to `new`. One that names no plan
-    /// belongs to the plan that the key leaves, unless neither plan names the policy.
-    fn override_after(
+    /// Returns whether `transition` would end the running period of a limit's key, which has the assignment `before`. A key
+    /// with neither a plan nor usage has none.
+    pub(in crate::shard) fn would_end_period(
         &self,
-        old: &EffectiveLimit<'_>,
-        new: &EffectiveLimit<'_>,
+        resolved: &ResolvedLimit,
+        before: Option<&Assignment>,
+        transition: &Transition,
+    ) -> bool {
+        let at = resolved.policy_index;
+        let [old, new] = [before, transition.target.real()].map(|it| self.installed.limit_for_change(at, it));
+        let state = self.stored_state(resolved, transition.at);
+        (before.is_some() || old.has_count(&state, transition.at))
+            && self.foresee([&old, &new], transition, &state).0.ends
+    }
+
+    /// Returns whether the override of `key` is to end with the period that runs at `t`.
+    pub(in crate::shard) fn has_override_of_period(&self, key: Key, t: Stamp) -> bool {
+        let Ok(resolved) = self.resolve_key_at(key.policy, key.fingerprint, t) else { return false };
+        let state = self.stored_state(&resolved, t);
+        let end = self.effective(&resolved).own(&state).next_reset(t);
+        state.whole_override().is_some_and(|whole| whole.lasts_for_period(end))
+    }
+
+    /// Returns what `transition` from the limit `old` to `new` makes of the period and the override in `state`.
+    fn foresee(
+        &self,
+        [old, new]: [&EffectiveLimit<'_>; 2],
+        transition: &Transition,
         state: &State,
-    ) -> Option<HashedOverride> {
-        let mut whole = Arc::clone(state.whole_override()?);
-        let [before, after] = [old, new].map(|limit| limit.assignment.map_or("", |it| &it.plan));
-        let mut leaves_plan = self.version.rules().planned_overrides && before != after;
-        if crate::planted!(OverrideOutlastsPlan) {
-            leaves_plan = false;
+    ) -> (PeriodChange, Option<HashedOverride>) {
+        let (t, before, rules) = (transition.at, old.assignment, self.version.rules());
+        let mut whole = state.whole_override().map(|whole| Override::clone(whole));
+        if let Some(whole) = whole.as_mut().filter(|_| rules.planned_overrides) {
+            whole.leave_plan(old.policy, [old, new].map(|limit| limit.assignment.map_or("", |it| &it.plan)));
         }
-        if leaves_plan && whole.plan.is_none() && old.planned().or(new.planned()).is_some() {
-            Arc::make_mut(&mut whole).plan = Some(before.to_owned());
+        let under_new = |whole: Override| HashedOverride::under(new, Arc::new(whole));
+        if !rules.lasting_periods {
+            let ends = transition.ends_period(old.policy, before, state.overridden().map(|value| &**value));
+            return (PeriodChange { ends, period: None }, whole.map(under_new));
         }
-        Some(HashedOverride::under(new, whole))
+
+        let must_end = !transition.is_synced && transition.ends_period(old.policy, before, None);
+        // The key's own period runs on beside an override that sets its count aside.
+        let sets_aside = |it: &Override| it.until.is_some() || (it.window.is_some() && !old.policy.record_usage);
+        let follows_plan = whole.clone().map(under_new).is_none_or(|it| sets_aside(&it.value) || !it.value.sets_pace());
+        let change = old.change_period(new, state, (must_end, follows_plan), t, || self.latest_end(before, t));
+
+        let old_end = || old.policy.algorithm.calendar().and(old.own(state).next_reset(t));
+        if let Some(of_period) = whole.as_mut().filter(|whole| whole.lasts_for_period(old_end())) {
+            if change.ends {
+                return (change, None);
+            }
+            let new_end = new.base().into_owned().with_own_period(change.period.as_ref()).next_reset(t);
+            of_period.until = new_end.or(of_period.until);
+        }
+        (change, whole.map(under_new))
     }
 
     /// Returns the first time from `t` on by which a key with `assignment` has reached a boundary under each calendar of its plan.

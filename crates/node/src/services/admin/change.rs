@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use quorate_core::{NodeId, PolicyDef, PolicyVersion, ShardId, Stamp};
+use quorate_core::{NodeId, PolicyVersion, ShardId, Stamp};
 use quorate_proto::capabilities::Capabilities;
 use quorate_proto::convert::{def_from_wire, resolve_time_zone};
 use quorate_proto::v1::control_refusal::Kind as RefusalKind;
@@ -94,8 +94,7 @@ fn apply_from_wire(request: v1::PolicyApplyRequest, at: Stamp) -> Result<PutPoli
         let shown: String = wire.name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
         let read =
             resolve_time_zone(&mut wire).and_then(|()| def_from_wire(&wire)).map_err(|problem| problem.to_string());
-        let completed = |policy: PolicyDef| policy.validate().and_then(|()| policy.with_retention());
-        match read.and_then(|policy| completed(policy).map_err(|problem| problem.to_string())) {
+        match read.and_then(|policy| policy.with_retention().map_err(|problem| problem.to_string())) {
             Ok(policy) => policies.push(policy),
             Err(problem) => problems.push(format!("policies[{at}] {shown:?}: {problem}")),
         }

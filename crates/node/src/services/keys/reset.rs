@@ -1,12 +1,12 @@
 //! Resets a key.
 
-use quorate_core::reasons;
 use quorate_proto::convert::FramePacker;
-use quorate_proto::convert::keys::{check_key, refused};
-use quorate_proto::{trailers, v1};
+use quorate_proto::convert::keys::check_key;
+use quorate_proto::v1;
 use tonic::Status;
 
 use crate::auth::{Action, Permission, reset_detail};
+use crate::services::forward::errors::charged;
 use crate::services::forward::{Outgoing, RetrySafety, ServiceCall, policy_named};
 
 impl ServiceCall {
@@ -22,10 +22,7 @@ impl ServiceCall {
         let result = self.send(self.hash_of(&key), Outgoing::new(self.frame(packer), RetrySafety::AtMostOnce)).await;
         let cleared = result.as_ref().ok().and_then(|reset| reset.answer.cleared());
         self.audit(&result, Action::KeyReset, &name, &key, &reset_detail(cleared));
-        let reset = result.map_err(|status| match status.message().contains(reasons::RESET_NEEDS_FORCE) {
-            true => refused(trailers::NEEDS_FORCE, reasons::RESET_NEEDS_FORCE),
-            false => Status::new(status.code(), status.message()),
-        })?;
+        let reset = result.map_err(|status| charged(status, false))?;
         Ok(v1::ResetResponse::from(&reset.answer))
     }
 }

@@ -109,15 +109,11 @@ pub fn check_overrides(
 /// Checks an override against its policy.
 pub fn check_override(policies: &PolicyDefs, wire: &v1::KeyOverride) -> Result<(), Status> {
     let policy = policy_named(policies, &wire.policy)?;
-    let value = override_from_wire(wire).map_err(|problem| invalid_override(wire, problem))?;
+    let mut value = override_from_wire(wire).map_err(|problem| invalid_override(wire, problem))?;
+    // Only the shard knows when a lifetime ends, and no rule depends on the instant.
+    value.until = value.until.or(wire.lifetime_us.and(Some(quorate_core::Stamp(0))));
     if policy.excludes_override(&value) {
         return Err(invalid_override(wire, reasons::WINDOW_UNDER_CREDITS));
-    }
-    let is_lasting = value.until.is_none() && wire.lifetime_us.is_none();
-    if is_lasting && value.window.is_some() && policy.record_usage && policy.algorithm.calendar().is_some() {
-        let problem = "a lasting window would end the key's billing period early, and removing it would start another; \
-                       give the override an end, or put the window in a plan";
-        return Err(invalid_override(wire, problem));
     }
     policy.validate_override(&value).map_err(|problems| invalid_override(wire, problems))
 }

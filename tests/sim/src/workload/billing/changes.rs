@@ -236,7 +236,7 @@ impl Operator {
         if lifetime_us.is_none() {
             value.limit = Some(door.random.random_range(MIN_LASTING_LIMIT..1_000_000));
             let has_calendar = policy == super::policies::BILLED[2].0;
-            value.window = (door.one_in(2) && !has_calendar).then(|| secs(door.random.random_range(1..5)));
+            value.window = (door.one_in(2) && !has_calendar).then(|| secs(door.random.random_range(2..5)));
         } else if door.one_in(8) {
             value.unlimited = true;
         } else {
