@@ -100,20 +100,33 @@ def test_attempts_of_a_process_that_dies_count_but_lock_nothing(cluster: Cluster
 
 def test_django_backend_guards_every_way_to_sign_in(cluster: Cluster) -> None:
     (backend,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
-    (cluster.directory / "signin.py").write_text(substitute(backend, {"timeout=3": f"timeout={LONG_DEADLINE_SECONDS}"}))
+    (cluster.directory / "signin.py").write_text(
+        substitute(backend, {"Lockout(limiter)": f"Lockout(type(limiter)(timeout={LONG_DEADLINE_SECONDS}))"})
+    )
     variables = environment(cluster) | {"PYTHONDONTWRITEBYTECODE": "1"}
     variables["PYTHONPATH"] += f":{cluster.directory}:{EXAMPLES / 'django'}"
     site = [sys.executable, str(ROOT / "tests/apps/django_sign_in.py")]
-    bypassed = [*site, "django.contrib.auth.backends.ModelBackend"]
-    refused = subprocess.run(bypassed, env=variables, capture_output=True, text=True, check=False)
-    assert "ImproperlyConfigured: list signin.Backend first" in refused.stderr
-    assert json.loads(subprocess.check_output(site, env=variables)) == {
+    listed = json.loads(re.findall(r"AUTHENTICATION_BACKENDS = (.*)", PAGE)[0])
+    for mistake, message in [(listed[::-1], "list signin.Backend first"), (listed[:1], "signin.Backend verifies no")]:
+        refused = subprocess.run([*site, *mistake], env=variables, capture_output=True, text=True, check=False)
+        assert f"ImproperlyConfigured: {message}" in refused.stderr
+    others = [f"__main__.{name}" for name in ("ByEmail", "ByDirectory", "ByTicket")]
+    assert json.loads(subprocess.check_output([*site, *listed, *others], env=variables)) == {
         "right": [200] * 12,
         "odd names": [401] * 3,
         "wrong": [401, 400, 401, 400, 401],
         "locked": [429] * 4,
         "another spelling": 429,
         "hours to wait": 1,
+        "a number": [401] * 5 + [429],
+        "right by email": [200] * 12,
+        "wrong by name and email": [401] * 5,
+        "locked by email": [429] * 4,
+        "right in a directory": [200] * 6,
+        "locked in a directory": [401] * 5 + [429, 401],
+        "without a password": 200,
+        "sessions": [["__main__.ByEmail", "eve"], ["signin.Backend", "eve"]],
+        "signals of one failure": 1,
         "outage": [503, 503],
     }
 

@@ -181,12 +181,22 @@ def test_flask_check_moves_to_the_method_of_a_class(client: Client, caplog: Log,
     assert ([one.status_code for one in responses], caplog.text) == ([200, 200, 429], "")
 
 
-def test_flask_decorator_above_the_route_warns(client: Client, caplog: Log) -> None:
-    app, limit = flask.Flask(__name__), quorate.flask.RateLimit(client, "two")
+def test_flask_decorator_checks_wherever_it_stands(fake: FakeCluster, client: Client, caplog: Log) -> None:
+    app = flask.Flask(__name__)
+    limit = quorate.flask.RateLimit(client, "two", key=lambda request: request.path)
+    second = quorate.flask.RateLimit(client, "monthly", key=lambda request: request.path)
     app.get("/below", endpoint="below")(limit(lambda: "hello"))
-    limit(app.get("/above")(lambda: "hello"))
-    assert (statuses(over_wsgi(app), 3, "/below"), caplog.text) == ([200, 200, 429], "")
-    assert (statuses(over_wsgi(app), 3, "/above"), caplog.text.count(UNCHECKED)) == ([200] * 3, 1)
+    limit(app.get("/above", endpoint="above")(lambda: "hello"))
+    limit(second(flask_httpauth.HTTPTokenAuth().login_required(app.get("/far-above")(lambda: "hello"))))
+    for path in "/below", "/above", "/far-above":
+        assert statuses(over_wsgi(app), 3, path) == [200, 200, 429]
+    assert (fake.granted("monthly", "/far-above"), caplog.text) == (2, "")
+
+
+def test_old_fastapi_is_refused(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fastapi, "__version__", "0.120.4")
+    with pytest.raises(quorate.UnsupportedError, match="needs FastAPI 0.121 or newer, not 0.120.4"):
+        quorate.fastapi.RateLimit(client, "two")
 
 
 def test_flask_exempts_static_files_and_refuses_a_blueprint(client: Client, caplog: Log, tmp_path: Path) -> None:

@@ -7,7 +7,7 @@
 A denial is a `Decision` that is not `allowed`. An `Error` means that there is no decision. Times are in seconds.
 
 The integrations are in `quorate.asgi`, `quorate.wsgi`, `quorate.fastapi`, `quorate.flask`, `quorate.django`,
-`quorate.drf` and `quorate.limits`, and the fake cluster is in `quorate.testing`.
+`quorate.django_lockout`, `quorate.drf` and `quorate.limits`, and the fake cluster is in `quorate.testing`.
 """
 
 from ._changes import PlanChangeResult, PlanWarning
@@ -30,6 +30,7 @@ from ._errors import (
 )
 from ._grants import AsyncPermit, AsyncReservation, Permit, Reservation
 from ._listings import AsyncListing, Listing
+from ._lockout import AsyncLockout, Lockout
 from ._native import (
     Adjusted,
     Assignment,
@@ -60,6 +61,7 @@ __all__ = [
     "Assignment",
     "AsyncClient",
     "AsyncListing",
+    "AsyncLockout",
     "AsyncPermit",
     "AsyncReservation",
     "Client",
@@ -81,6 +83,7 @@ __all__ = [
     "Limit",
     "LimitDecision",
     "Listing",
+    "Lockout",
     "NeedsForceError",
     "NextPlan",
     "NotFoundError",

@@ -9,6 +9,7 @@ from django.http.response import HttpResponseBase
 
 from ._addresses import Origin, asgi_origin, wsgi_origin
 from ._bill import BILLS, Bill
+from ._caching import uncached
 from ._exchange import EXCHANGE
 from ._guard import Rejected, combined
 from ._hooks import watch_django
@@ -75,8 +76,15 @@ def report_response(request: HttpRequest, response: HttpResponseBase, bill: Bill
         )
 
 
+def keep_uncached(response: HttpResponseBase) -> None:
+    """Keeps a rejection out of caches, whatever middleware adds to it. Django's handlers send what `items` returns."""
+    headers = response.headers
+    vars(response)["items"] = lambda: uncached(headers.items())
+
+
 def response_of(request: HttpRequest, rejected: Rejected) -> HttpResponse:
     response = HttpResponse(rejected.body, status=rejected.status, headers=combined(rejected.headers))
     if request.method == "HEAD":
         response.content, response["content-length"] = b"", len(rejected.body)
+    keep_uncached(response)
     return response

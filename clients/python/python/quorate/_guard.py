@@ -1,10 +1,7 @@
 """The part of the web integrations that no framework affects. It behaves like the Rust client's tower layer."""
 
-import inspect
 import json
-import math
 from collections.abc import Awaitable, Callable, Container, Hashable, Iterable, Mapping, Sequence
-from datetime import timedelta
 from functools import partial
 from itertools import chain
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, cast
@@ -13,15 +10,16 @@ from uuid import UUID
 from ._addresses import NO_ADDRESS, Origin, address_key
 from ._base import BaseClient
 from ._bill import BILLS, Bill
+from ._caching import uncached
 from ._errors import CostAboveMaxError, Error, InvalidError, UnavailableError
 from ._exchange import EXCHANGE, Exchange
 from ._keys import bounded, sent_id
 from ._late_keys import REVIEWS, Context, LateKeys
 from ._log import SETUP_INTERVAL_SECONDS, Warnings
 from ._native import Decision, Permit, Responder
-from ._run import Steps, finish_steps
+from ._run import Steps, call_function, finish_steps
 from ._streams import hang_up_probe
-from ._types import Key, Limit, Seconds, listed, spec_of
+from ._types import Key, Limit, Seconds, is_duration, listed, spec_of
 from ._unchecked import MARK, Mark, cors_headers, is_preflight, is_replaceable, mark_exempt, mark_rejected
 
 Request = TypeVar("Request")
@@ -41,8 +39,6 @@ DECISION = "quorate.decision"
 _GRANTED = "quorate.granted"
 # The code with which a WebSocket is closed if its handshake cannot get a response.
 TRY_AGAIN_LATER = 1013
-# The usual results of an application's functions. It takes longer to ask whether they are awaitable.
-_PLAIN_TYPES = frozenset([bool, int, str, list, Limit, type(None)])
 _FRAMEWORKS = ("django", "fastapi", "flask", "rest_framework", "starlette")
 
 
@@ -114,11 +110,6 @@ def _bounded(limit: Limit) -> Limit:
     return limit if key is limit.key else limit._replace(key=key)
 
 
-def _is_duration(value: object) -> bool:
-    seconds = value.total_seconds() if isinstance(value, timedelta) else value
-    return isinstance(seconds, int | float) and 0 <= seconds < math.inf
-
-
 def own_name(handler: object) -> str | None:
     """Returns the name of a route's handler, unless it is the framework's, as for static files or an API's manual."""
     handler = getattr(handler, "view_class", handler)
@@ -128,17 +119,10 @@ def own_name(handler: object) -> str | None:
     return f"{module}.{getattr(handler, '__qualname__', type(handler).__qualname__)}"
 
 
-def _call(function: Callback[Request, T], request: Request) -> Steps[T]:
-    result = function(request)
-    if type(result) not in _PLAIN_TYPES and inspect.isawaitable(result):
-        result = yield result
-    return cast("T", result)
-
-
 def _call_each(rules: Sequence[Callback[Request, Limit | None]], request: Request) -> Steps[list[Limit]]:
     limits = []
     for rule in rules:
-        if isinstance(one := (yield from _call(rule, request)), Limit):
+        if isinstance(one := (yield from call_function(rule, request)), Limit):
             limits.append(one)
     return limits
 
@@ -201,7 +185,7 @@ class Guard(Generic[Request]):
             )
         if isinstance(refund_on, str) or not isinstance(refund_on, Container):
             raise InvalidError(f"refund_on must hold statuses, as in [422, 500], not {refund_on!r}")
-        if timeout is not None and not _is_duration(timeout):
+        if timeout is not None and not is_duration(timeout):
             raise InvalidError(f"timeout must be a number of seconds or a timedelta, at least 0, not {timeout!r}")
         self._timeout = timeout
         self._request_id, self._refund_on, self._skip, self._all = request_id, refund_on, skip, limits
@@ -225,7 +209,7 @@ class Guard(Generic[Request]):
         return Rejected(*self._responder.missing_key(policy))
 
     def _all_limits(self, function: Callback[Request, Limits], request: Request) -> Steps[list[Limit]]:
-        result = yield from _call(function, request)
+        result = yield from call_function(function, request)
         is_iterable = isinstance(result, list) or (isinstance(result, Iterable) and not isinstance(result, Limit))
         items: list[object] = list(result) if is_iterable else [result]
         limits = []
@@ -242,7 +226,7 @@ class Guard(Generic[Request]):
 
     def _limits(self, request: Request, context: Context) -> Steps[list[Limit] | Rejected | None]:
         """Returns the limits that the request has yet to pass, or None if it is exempt."""
-        if self._skip is not None and (yield from _call(self._skip, request)):
+        if self._skip is not None and (yield from call_function(self._skip, request)):
             return None
         if self._all is not None:
             limits = yield from self._all_limits(self._all, request)
@@ -254,21 +238,21 @@ class Guard(Generic[Request]):
             if self._late_keys.takes_sample():
                 self._late_keys.watch(context, chain(limits, granted), partial(self._all_limits, self._all, request))
             return [one for one in map(_bounded, limits) if one not in granted] if limits else None
-        policy = (yield from _call(self._policy, request)) if callable(self._policy) else self._policy
+        policy = (yield from call_function(self._policy, request)) if callable(self._policy) else self._policy
         if policy is None:
             return None
-        key = (yield from _call(self._key, request)) if self._key else None
+        key = (yield from call_function(self._key, request)) if self._key else None
         uses_address = self._key is None or (key is None and self._falls_back_to_address)
         if uses_address:
             key = self._address(request)
         if key is None or key == "":
             return self._missing_key(policy, NO_ADDRESS if uses_address else "the function `key` returned none")
-        cost = (yield from _call(self._cost, request)) if callable(self._cost) else self._cost
+        cost = (yield from call_function(self._cost, request)) if callable(self._cost) else self._cost
         first = _bounded(Limit(policy, key, cost))
         limits = [first]
         unused = []
         for rule in self._also:
-            one = (yield from _call(rule, request)) if callable(rule) else rule
+            one = (yield from call_function(rule, request)) if callable(rule) else rule
             if isinstance(one, str):
                 limits.append(Limit(one, first.key, cost))
             elif one is not None:
@@ -282,7 +266,7 @@ class Guard(Generic[Request]):
         return limits
 
     def _id(self, function: Callback[Request, Key | None], request: Request) -> Steps[str | None]:
-        value = yield from _call(function, request)
+        value = yield from call_function(function, request)
         if value is None or value == "":
             return None
         if isinstance(value, bool) or not isinstance(value, str | int | UUID):
@@ -360,16 +344,18 @@ class Guard(Generic[Request]):
         mark: Mark = context[MARK]
         if self._has_seen(mark):
             # Layers in between add their own headers to a denial, which would show that the token was right.
-            if status == 429 and mark.denial is not None and self._has_part_in(mark.denial):
+            if status != 429 or mark.denial is None:
+                return headers
+            if self._has_part_in(mark.denial):
                 return Rejected(*self._responder.denied(mark.denial)).in_place_of(headers)
-            return headers
+            return uncached(headers)
         # This includes the 101 of a WebSocket.
         is_served = status < 300
         if is_served and is_preflight(context):
             return headers
         if (mark.granted or mark.is_exempt) and status not in (401, 403):
             is_suspect = is_served and not mark.is_exempt
-            if is_suspect and not (self._skip is not None and (yield from _call(self._skip, request))):
+            if is_suspect and not (self._skip is not None and (yield from call_function(self._skip, request))):
                 self.warn_of_setup(
                     "a request was served without a check of the policy %s, so a right token passes where a wrong one "
                     "gets 429; add that policy to the limiter that has checked %s",

@@ -2,6 +2,10 @@
 
 import hashlib
 import re
+from uuid import UUID
+
+from ._errors import InvalidError
+from ._types import Key
 
 # Leaves space for the braces and the number that a sliding window adds.
 _KEY_BYTES = 990
@@ -22,6 +26,14 @@ def bounded(key: str) -> str:
         return key
     encoded = key.encode(errors="replace")
     return key if len(encoded) <= _KEY_BYTES else _hashed(encoded)
+
+
+def account_key(account: Key) -> str:
+    """Returns the key of an account's name. A name that the cluster would refuse is hashed, so it counts like others."""
+    if not isinstance(account, str | int | UUID):
+        raise InvalidError(f"the account must be a str, an int or a UUID, not a {type(account).__name__}")
+    name = str(account)
+    return bounded(name) if name and not _SURROGATE.search(name) else _hashed(name.encode(errors="surrogatepass"))
 
 
 def sent_id(supplied: str) -> str:

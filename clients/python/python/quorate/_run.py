@@ -13,6 +13,7 @@ from ._errors import Error, InvalidError, UnsupportedError
 from ._fairness import should_yield
 from ._green import current_waiters
 from ._native import Call, Poller
+from ._types import Limit
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -20,6 +21,9 @@ P = ParamSpec("P")
 # An operation of several calls. It yields each call, and receives its result or its `Error`. On an event loop,
 # it may also yield an awaitable that a function of the application has returned.
 Steps: TypeAlias = Generator[Call[Any] | Awaitable[Any], Any, T]
+
+# The usual results of an application's functions. It takes longer to ask whether they are awaitable.
+_PLAIN_TYPES = frozenset([bool, int, str, list, Limit, type(None)])
 
 
 class _Waiters:
@@ -80,6 +84,14 @@ def _refuse(pending: Awaitable[object]) -> NoReturn:
         pending.close()
     name = getattr(pending, "__qualname__", type(pending).__name__)
     raise InvalidError(f"cannot await {name} in synchronous code; use a plain function, or the middleware for ASGI")
+
+
+def call_function(function: Callable[..., T | Awaitable[T]], *arguments: object) -> Steps[T]:
+    """Calls a function of the application, which may be asynchronous if the steps run on an event loop."""
+    result = function(*arguments)
+    if type(result) not in _PLAIN_TYPES and inspect.isawaitable(result):
+        result = yield result
+    return cast("T", result)
 
 
 def wait_for_steps(steps: Steps[T]) -> T:

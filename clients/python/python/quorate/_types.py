@@ -1,5 +1,6 @@
 """The types of arguments, and of the results that are not native."""
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
@@ -137,3 +138,8 @@ class Settled(int):
         self = super().__new__(cls, changed)
         self.limit, self.remaining, self.used, self.reset_after = limit, remaining, used, reset_after
         return self
+
+
+def is_duration(value: object) -> bool:
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    return isinstance(seconds, int | float) and 0 <= seconds < math.inf

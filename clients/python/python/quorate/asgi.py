@@ -6,6 +6,7 @@ from typing import Any, TypeAlias
 
 from . import _exchange
 from ._addresses import address_key, asgi_origin
+from ._api_keys import asgi_api_key
 from ._clients import AsyncClient, Client
 from ._exchange import HANDSHAKE_STATUSES, Exchange
 from ._guard import (
@@ -28,7 +29,7 @@ from ._run import finish_steps
 from ._types import Key, Seconds
 from ._unchecked import MARK, Mark
 
-__all__ = ["RateLimitMiddleware", "client_address"]
+__all__ = ["RateLimitMiddleware", "api_key", "client_address"]
 
 Scope: TypeAlias = _exchange.Scope
 Message: TypeAlias = _exchange.Message
@@ -67,6 +68,15 @@ def _adding_headers(send: Send, verdict: Admitted) -> Send:
         await send(message)
 
     return send_with_headers
+
+
+def api_key(header: str) -> Callable[[Mapping[str, Any]], str | None]:
+    """Returns a key function that hashes the API key in `header`, or the bearer token in "authorization".
+
+    It takes a scope or a Starlette `Request`, and returns None if the header is missing, empty or repeated.
+    It does not validate the key, so authenticate first, or each made-up key gets a limit of its own.
+    """
+    return asgi_api_key(header)
 
 
 def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Mapping[str, Any]], str | None]:

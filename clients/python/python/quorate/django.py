@@ -10,6 +10,7 @@ from django.http.response import HttpResponseBase
 from django.utils.deprecation import MiddlewareMixin
 
 from ._addresses import address_key
+from ._api_keys import wsgi_api_key
 from ._bill import Bill
 from ._clients import Client
 from ._django import context_of, django_origin, is_free_preflight, report_response, response_of, watch_endings
@@ -20,7 +21,18 @@ from ._run import wait_for_steps
 from ._types import Key, Seconds
 from ._unchecked import MARK, Mark
 
-__all__ = ["client_address", "middleware"]
+__all__ = ["api_key", "client_address", "middleware"]
+
+
+def api_key(header: str) -> Callable[[HttpRequest], str | None]:
+    """Returns a key function that hashes the API key in `header`, or the bearer token in "authorization".
+
+    It takes a request of Django or REST Framework, and returns None if the header is missing, empty or repeated.
+    A value with a comma counts as repeated.
+    It does not validate the key, so authenticate first, or each made-up key gets a limit of its own.
+    """
+    key = wsgi_api_key(header)
+    return lambda request: key(request.META)
 
 
 def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[HttpRequest], str | None]:

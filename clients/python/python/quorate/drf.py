@@ -14,7 +14,15 @@ from rest_framework.throttling import BaseThrottle
 
 from ._bill import Bill
 from ._clients import Client
-from ._django import context_of, django_origin, is_free_preflight, report_response, response_of, watch_endings
+from ._django import (
+    context_of,
+    django_origin,
+    is_free_preflight,
+    keep_uncached,
+    report_response,
+    response_of,
+    watch_endings,
+)
 from ._guard import DECISION, Admitted, Also, Guard, Limits, Rejected, combined
 from ._run import wait_for_steps
 from ._types import Key, Seconds
@@ -46,6 +54,7 @@ def _with_missing_headers(response: HttpResponseBase, rejected: Rejected) -> Htt
     for name, value in combined(rejected.headers).items():
         if name != "content-type":
             response.setdefault(name, value)
+    keep_uncached(response)
     return response
 
 

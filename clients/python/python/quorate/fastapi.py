@@ -2,9 +2,11 @@
 
 import inspect
 import json
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, MutableMapping, Sequence
 from typing import Annotated, Any, cast
 
+import fastapi
 from fastapi import Depends, HTTPException, Request, Response, WebSocketException
 from fastapi.concurrency import run_in_threadpool
 from fastapi.exceptions import RequestValidationError
@@ -14,6 +16,7 @@ from starlette.exceptions import HTTPException as StarletteException
 from ._addresses import asgi_origin
 from ._bill import FAILED, Bill
 from ._clients import AsyncClient, Client
+from ._errors import UnsupportedError
 from ._exchange import EXCHANGE
 from ._guard import (
     TRY_AGAIN_LATER,
@@ -36,10 +39,22 @@ from ._types import Key, Seconds
 
 __all__ = ["RateLimit"]
 
+# Older versions do not show a dependency when its route ends, so a request that has timed out would stay billed.
+_OLDEST_VERSION = (0, 121)
 # The name under which the scope has the value of the dependency `limits`, until the guard takes it.
 _LIMITS = "quorate.limits"
 # The name under which it has the decision of each `RateLimit`, for a route that depends on one twice.
 _DECISIONS = "quorate.decisions"
+
+
+def _require_version() -> None:
+    if tuple(map(int, re.findall(r"\d+", fastapi.__version__)[:2])) < _OLDEST_VERSION:
+        oldest = ".".join(map(str, _OLDEST_VERSION))
+        raise UnsupportedError(
+            f"RateLimit needs FastAPI {oldest} or newer, not {fastapi.__version__}; upgrade FastAPI, or use "
+            "quorate.asgi.RateLimitMiddleware",
+            "unsupported",
+        )
 
 
 class _Rejection(HTTPException):
@@ -143,6 +158,7 @@ class RateLimit:
         trusted_proxies: Sequence[str] = (),
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
+        _require_version()
         self._guard: Guard[Request] = Guard(
             client,
             asgi_origin,

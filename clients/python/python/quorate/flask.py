@@ -12,6 +12,8 @@ from flask import Flask, Request, Response, request
 from werkzeug.wsgi import ClosingIterator
 
 from ._addresses import Origin, address_key, wsgi_origin
+from ._api_keys import wsgi_api_key
+from ._caching import uncached
 from ._clients import Client
 from ._errors import InvalidError
 from ._guard import DECISION, Admitted, Also, Guard, Limits, Rejected, combined, own_name
@@ -21,7 +23,7 @@ from ._streams import is_file, watched
 from ._types import Key, Seconds
 from ._unchecked import MARK, is_preflight, mark_exempt
 
-__all__ = ["RateLimit", "client_address"]
+__all__ = ["RateLimit", "api_key", "client_address"]
 
 View = TypeVar("View", bound=Callable[..., Any])
 
@@ -29,12 +31,23 @@ View = TypeVar("View", bound=Callable[..., Any])
 _VERDICTS = "quorate.verdicts"
 # The attribute that lists the `RateLimit`s that decorate a view. `functools.wraps` copies it to outer decorators.
 _DECORATORS = "_quorate_limits"
-# The functions that a `RateLimit` has wrapped. A route that leads straight to one bypasses the check.
-_WRAPPED: "WeakKeyDictionary[object, Guard[Request]]" = WeakKeyDictionary()
+# The `RateLimit`s that stand above each function, innermost first. A route that leads straight to one bypasses them.
+_WRAPPED: "WeakKeyDictionary[object, list[RateLimit]]" = WeakKeyDictionary()
 
 
 def _origin(request: Request) -> Origin:
     return wsgi_origin(request.environ)
+
+
+def api_key(header: str) -> Callable[[Request], str | None]:
+    """Returns a key function that hashes the API key in `header`, or the bearer token in "authorization".
+
+    It takes Flask's `request`, and returns None if the header is missing, empty or repeated.
+    A value with a comma counts as repeated.
+    It does not validate the key, so authenticate first, or each made-up key gets a limit of its own.
+    """
+    key = wsgi_api_key(header)
+    return lambda request: key(request.environ)
 
 
 def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Request], str | None]:
@@ -110,7 +123,8 @@ class RateLimit:
         )
         # In debug mode and in tests, an exception gets no response.
         flask.got_request_exception.connect(_end_failed_request)
-        flask.request_started.connect(_warn_if_bypassed)
+        flask.request_started.connect(_restore_decorators)
+        flask.request_finished.connect(_keep_rejection_uncached)
         if self._guard.may_refund:
             flask.request_finished.connect(_report_response)
             # Flask sends no other signal for a `BaseException`, such as that of a worker's timeout.
@@ -145,15 +159,20 @@ class RateLimit:
 
     def __call__(self, view: View) -> View:
         """Checks the requests of `view` here, after the decorators above have run."""
+        inner: object = view
+        while inspect.isfunction(inner):
+            if self not in (limits := _WRAPPED.setdefault(inner, [])):
+                limits.append(self)
+            inner = getattr(inner, "__wrapped__", None)
+        return self._wrap(view)
 
+    def _wrap(self, view: View) -> View:
         @functools.wraps(view)
         def limited(*arguments: Any, **options: Any) -> object:
             rejection = self._check()
             return flask.current_app.ensure_sync(view)(*arguments, **options) if rejection is None else rejection
 
         setattr(limited, _DECORATORS, (*getattr(view, _DECORATORS, ()), self))
-        if inspect.isfunction(view):
-            _WRAPPED[view] = self._guard
         return cast("View", limited)
 
     def _check(self) -> Response | None:
@@ -185,13 +204,22 @@ class RateLimit:
         return response
 
 
-def _warn_if_bypassed(app: Flask, **_: object) -> None:
-    view = app.view_functions.get(request.endpoint or "") if _WRAPPED else None
-    if inspect.isfunction(view) and (guard := _WRAPPED.get(view)):
-        guard.warn_of_setup(
-            "a request for %s was served without a check by its decorator; put the RateLimit below the route's decorator",
-            own_name(view),
-        )
+def _restore_decorators(app: Flask, **_: object) -> None:
+    """Gives a route the `RateLimit`s that stand above its decorator, which has registered the view without them."""
+    endpoint = request.endpoint or ""
+    view = app.view_functions.get(endpoint)
+    if inspect.isfunction(view) and view in _WRAPPED:
+        limited: Callable[..., Any] = view
+        for limit in _WRAPPED[view]:
+            limited = limit._wrap(limited)
+        app.view_functions[endpoint] = limited
+
+
+def _keep_rejection_uncached(_: Flask, response: Response, **__: object) -> None:
+    if any(isinstance(one, Rejected) for one in request.environ.get(_VERDICTS, {}).values()):
+        headers = uncached(response.headers.items())
+        response.headers.clear()
+        response.headers.extend(headers)
 
 
 def _admitted() -> list[Admitted]:

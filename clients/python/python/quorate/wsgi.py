@@ -7,6 +7,7 @@ from http import HTTPStatus
 from typing import Any, TypeAlias
 
 from ._addresses import address_key, wsgi_origin
+from ._api_keys import wsgi_api_key
 from ._bill import Bill
 from ._clients import Client
 from ._guard import CUSTOMER_LEFT, DECISION, Admitted, Also, Guard, Headers, Limits, Rejected
@@ -17,7 +18,7 @@ from ._streams import failing, is_file
 from ._types import Key, Seconds
 from ._unchecked import MARK, Mark
 
-__all__ = ["RateLimitMiddleware", "client_address"]
+__all__ = ["RateLimitMiddleware", "api_key", "client_address"]
 
 Environ: TypeAlias = dict[str, Any]
 StartResponse: TypeAlias = Callable[..., Any]
@@ -172,6 +173,16 @@ class _UncheckedResponse:
 
     def close(self) -> None:
         _close(self._body)
+
+
+def api_key(header: str) -> Callable[[Mapping[str, Any]], str | None]:
+    """Returns a key function that hashes the API key in `header`, or the bearer token in "authorization".
+
+    It takes a WSGI environment, and returns None if the header is missing, empty or repeated.
+    A value with a comma counts as repeated.
+    It does not validate the key, so authenticate first, or each made-up key gets a limit of its own.
+    """
+    return wsgi_api_key(header)
 
 
 def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Mapping[str, Any]], str | None]:
