@@ -12,13 +12,13 @@ export interface ClientOptions {
   url?: string | readonly string[] | undefined;
   /** A bearer token, or a function that returns the current one. */
   token?: string | (() => string | Promise<string>) | undefined;
-  /** How long a check or peek may take, with all retries. The default is 1,500. Other calls get at least 5,000. */
+  /** How long a check or peek may take, with all retries. The default is 3,500, or 1,500 if no policy can fail closed. Other calls get at least 5,000. */
   timeoutMs?: number | undefined;
   /**
-   * A choice by policy applies only if no gateway answers. A policy that is not listed has "throw", and the strictest choice of a
-   * check wins. A single choice also overrides a gateway's 503, and so a policy that fails closed. The default is "throw".
+   * A policy that is known to fail open is allowed in any outage, unless it is listed here with another choice. Other policies have
+   * "throw" by default. A choice by policy applies only if no gateway answers. The strictest choice of a check wins.
    */
-  onUnavailable?: OnUnavailable | Readonly<Record<string, OnUnavailable>> | undefined;
+  onUnavailable?: "throw" | "deny" | Readonly<Record<string, OnUnavailable>> | undefined;
   /** Gets the result of each call that asks for a decision. Its exceptions are logged, and it is not awaited. */
   onDecision?: ((event: DecisionEvent) => unknown) | undefined;
   /** Set it behind a proxy that resends requests. Every request ID then counts as a `retry`. */
@@ -59,7 +59,7 @@ export interface CallOptions {
 export interface KeyedOptions extends CallOptions {
   /**
    * Makes the call safe to repeat: a repeat for the key of the first limit gets the first grant. It has 1 to 255 bytes.
-   * Every call but a plain check gets a random one.
+   * Every call gets a random one, except a plain check of policies that are not billed.
    */
   requestId?: string | undefined;
   /** How long the answer to `requestId` is kept, from 10 seconds to 24 hours. The default is 600,000. */
@@ -109,7 +109,8 @@ export interface CheckOptions extends PeekOptions, KeyedOptions {
   /**
    * If the call ends without a grant although the cluster may make one, refunds that in the background. `"gateway"` leaves that
    * to the gateway. `true` also covers the gateway's death, by giving the check a request ID if it has none. With a
-   * `requestId`, the client gives up the call either way, and the grant stays if a repeat holds it.
+   * `requestId`, the client gives up the call either way, and the grant stays if a repeat holds it. The default is true for
+   * a check of a billed policy without your ID.
    */
   refundIfLate?: boolean | "gateway" | undefined;
   /** If the grant of `requestId` has been refunded, decides and charges the call anew. */
@@ -188,7 +189,7 @@ export interface LimitDecision extends Verdict {
 export interface Decision extends Verdict, Replayable {
   /** Whether the decision is weaker than the policy promises, as in an outage. */
   degraded: boolean;
-  /** "on_unavailable" means this client's own option. */
+  /** "on_unavailable" means that this client has decided, by its option or because the policies fail open. */
   decidedBy: "cluster" | "lease" | "local" | "fail_open" | "on_unavailable";
   limits: LimitDecision[];
   /** Present in a replay whose grant no longer stands as it was made. `allowed` is still true. */
@@ -200,7 +201,7 @@ export interface Decision extends Verdict, Replayable {
   headers: Record<string, string>;
   /** For a denial, the body of a 429. It contains no key. */
   problem?: Record<string, unknown>;
-  /** The error that `onUnavailable` replaced. */
+  /** The error that this client's fallback has replaced. */
   cause?: QuorateError;
 }
 
@@ -531,7 +532,7 @@ export class QuorateError extends Error {
   readonly statusCode?: number;
 }
 
-/** A client of the gateway's HTTP API. It retries only if that cannot charge twice. */
+/** A client of the gateway's HTTP API. It retries only if that cannot bill twice. */
 export class Client {
   constructor(options?: ClientOptions | string);
   /** Checks a limit, and charges it if the request is allowed. */
@@ -660,6 +661,38 @@ export function addressKey(source: AddressedRequest | string | null | undefined)
 // With `key: addressKey`, the middleware's other functions get the request type of the last signature.
 export function addressKey(request: DefaultRequest): string | undefined;
 
+/**
+ * Returns a `key` function for a secret in a header, or for the bearer token in "authorization". The key is the first 16 bytes of
+ * the secret's SHA-256, in hexadecimal. A missing, empty or repeated header has no key.
+ */
+export function apiKey(header: string): <Request>(request: Request) => Promise<string | undefined>;
+
+export interface LockoutOptions {
+  client: Pick<Client, "check" | "checkAll" | "refund" | "block">;
+  /** The name or ID of the account. It is trimmed and lowercased. Without one, the attempt gets 401 and is not verified. */
+  account: string | number | undefined;
+  /** The result of `addressKey`. Without one, only the account is limited. */
+  address?: string | undefined;
+  /** The defaults are "sign-in-account", "sign-in-address" and "sign-in-failures". */
+  policies?: { account?: string | undefined; address?: string | undefined; failures?: string | undefined } | undefined;
+  /** How long an account stays locked. The default is 3,600,000. */
+  blockMs?: number | undefined;
+}
+
+/** The status and the headers to answer with: 200 for a right password, 401 for a wrong one, and 429 if it was not verified. */
+export type SignIn<User> =
+  | { status: 200; headers: Record<string, string>; user: User }
+  | { status: 401 | 429; headers: Record<string, string>; user?: undefined };
+
+/**
+ * Calls `verify` unless the account is locked or over its limits, and locks it after too many wrong passwords. `verify` returns
+ * the user or true for a right password. If it throws, the attempt stays charged. In an outage, this rejects and verifies nothing.
+ */
+export function withLockout<User>(
+  options: LockoutOptions,
+  verify: () => User | false | null | undefined | PromiseLike<User | false | null | undefined>,
+): Promise<SignIn<User>>;
+
 type FromRequest<Request, Value> = (request: Request) => Value | PromiseLike<Value>;
 
 export interface MiddlewareLimit<Request> {
@@ -718,6 +751,8 @@ export interface Admitted {
   headers: Record<string, string>;
   /** It is absent if the request is exempt. */
   decision?: Decision;
+  /** Present if the request holds a permit, and the limiter has no response of Node to watch. Call it when the response has ended. */
+  release?: () => void;
 }
 
 /** The response to a request that may not proceed. */
@@ -803,7 +838,7 @@ export interface StoreOptions extends Omit<ClientOptions, "onUnavailable"> {
   client?: Client | undefined;
   /** The default is "counters". */
   policy?: string | undefined;
-  /** Precedes every key. Give each limiter its own. The default is "rl:". */
+  /** Precedes every key. The default is "rl:", and for a later limiter with another limit or window, "rl:LIMIT/WINDOW_MS:". */
   prefix?: string | undefined;
   /** Whether to count in windows that are aligned to the clock, which is faster. The default is false. */
   aligned?: boolean | undefined;

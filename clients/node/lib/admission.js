@@ -3,11 +3,12 @@
 /** @import * as Api from "../types.d.ts" */
 
 const { Ending, nodeResponse, parseRefundOn } = require("./ending.js");
-const { QuorateError } = require("./error.js");
+const { QuorateError, withStatus } = require("./error.js");
 const { stackedHeaders } = require("./headers.js");
 const { addressKey, bounded, ifShort, sentRequestId } = require("./keys.js");
 const { LateKeys } = require("./late-keys.js");
 const { FROM_MIDDLEWARE, REFUNDED_LATER, flag, only } = require("./options.js");
+const { checkWithPermit, releaseAtEnd } = require("./request-permit.js");
 const { sleep } = require("./time.js");
 const { visitOf } = require("./visits.js");
 const { warn } = require("./warn.js");
@@ -189,28 +190,33 @@ function admitter(factory, settings, otherOptions = []) {
     /** @type {Api.CheckOptions} */
     let options;
     let decision;
+    let permit;
     try {
       options = requestId || refundOn ? await checkOptions(request) : { refundIfLate };
-      decision = await check(limits, options);
+      ({ decision, permit } = await checkWithPermit(client, limits, (others) => check(others, options)));
     } catch (error) {
       if (!(error instanceof QuorateError)) throw error;
       if (error.code === "cost_above_max") return rejected(PROBLEMS.aboveMax(names));
       if (error.isUnavailable || ["full", "queue_full"].includes(error.code)) return rejected(PROBLEMS.outage(names));
-      // Express and Fastify read either member, and NestJS only the second.
-      if (error.code === "idempotency_key_reused" && !("status" in error)) Object.assign(error, { status: 422, statusCode: 422 });
+      if (error.code === "idempotency_key_reused" && !("status" in error)) withStatus(error, 422);
       throw error;
     }
     const headers = stackedHeaders(decision, response);
-    if (decision.allowed && (refundOn || options.requestId !== undefined)) {
+    if (!decision.allowed) return { ...rejected(decision.problem ?? PROBLEMS.outage(names), headers), decision };
+    /** @type {Admission} */
+    const admitted = { allowed: true, headers, decision };
+    if (permit && nodeResponse(response)) releaseAtEnd(permit, request, nodeResponse(response));
+    else if (permit) admitted.release = permit.release;
+    // A permit alone leaves nothing to refund.
+    if (decision !== permit?.decision && (refundOn || options.requestId !== undefined)) {
       const ending = new Ending(terms, decision, request, response);
       // Without a response, one object may stand for many requests.
       const endings = nodeResponse(response) ? (visitOf(request).endings ??= []) : [];
       if (decision.replayed) for (const earlier of endings) ending.follow(earlier);
       endings.push(ending);
-      return { allowed: true, headers, decision, ending };
+      admitted.ending = ending;
     }
-    if (decision.allowed) return { allowed: true, headers, decision };
-    return { ...rejected(decision.problem ?? PROBLEMS.outage(names), headers), decision };
+    return admitted;
   }
 
   /** @type {Admitter<Request>["admit"]} */
@@ -271,7 +277,9 @@ function requestLimiter(settings) {
     const admission = await admit(request, response);
     if (admission.allowed && admission.ending) {
       const { ending, ...admitted } = admission;
-      return (await mayStart(request, ending)) ? admitted : rejected(PROBLEMS.ended(visitOf(request).limits.map((one) => one.policy)));
+      if (await mayStart(request, ending)) return admitted;
+      admitted.release?.();
+      return rejected(PROBLEMS.ended(visitOf(request).limits.map((one) => one.policy)));
     }
     if (admission.allowed && admission.decision?.delayMs) await sleep(admission.decision.delayMs);
     return admission;

@@ -1,7 +1,7 @@
 // A circuit breaker, so that an outage costs a few calls their timeout, and not every call.
 //
 //   evidence                                                   calls that fail at once     until
-//   a check got no gateway's answer for its whole timeout      all checks                  a gateway answers
+//   a check got no gateway's answer for its whole timeout      checks that wait no longer  a gateway answers
 //   a check got a gateway's 503 for its whole timeout          checks of those policies    they get a decision
 //   calls have failed for the whole timeout of an operation    operations                  the cluster answers
 //
@@ -39,7 +39,10 @@ class Breaker {
   #operationTimeoutMs;
   #gatewayAnswers = 0;
   #clusterAnswers = 0;
-  /** @type {QuorateError | undefined} */
+  /**
+   * The longest timeout that has passed without an answer. A short one does not refuse the checks that wait out an election.
+   * @type {{ error: QuorateError, timeoutMs: number } | undefined}
+   */
   #unreachable;
   /**
    * The gateway's 503, by the policies of the check. Other policies may have a fallback there.
@@ -70,19 +73,20 @@ class Breaker {
   }
 
   /**
-   * Runs a check that may wait for the client's whole timeout, unless the breaker is open.
+   * Runs a check that may wait for its whole usual timeout, unless the breaker is open.
    * @template T
    * @param {() => Promise<T>} check
    * @param {Limits} limits
    * @param {Probe} probe
+   * @param {number} timeoutMs The usual timeout for `limits`.
    * @param {boolean} hasWholeTimeout Whether its failure can show an outage.
    * @returns {Promise<T>}
    */
-  async run(check, limits, probe, hasWholeTimeout) {
+  async run(check, limits, probe, timeoutMs, hasWholeTimeout) {
     if (this.#unreachable || this.#refused.size > 0) {
       // Without a turn of the event loop, a caller that repeats its check would keep the probe from running.
       await nextTurn();
-      const cause = this.#refused.get(policiesOf(limits)) ?? this.#unreachable;
+      const cause = this.#refused.get(policiesOf(limits)) ?? this.#silenceFor(timeoutMs);
       if (cause) {
         this.#keepProbing(probe);
         throw failedFast("checks", cause);
@@ -95,13 +99,21 @@ class Breaker {
     } catch (error) {
       if (!(hasWholeTimeout && error instanceof QuorateError && timedOut.has(error))) throw error;
       if (!fromGateway.has(error)) {
-        if (gatewayAnswers === this.#gatewayAnswers) this.#unreachable ??= error;
+        if (gatewayAnswers === this.#gatewayAnswers && !this.#silenceFor(timeoutMs)) this.#unreachable = { error, timeoutMs };
       } else if (clusterAnswers === this.#clusterAnswers && this.#refused.size < MAX_REFUSED_CHECKS) {
         this.#refused.set(policiesOf(limits), error);
       }
       this.#keepProbing(probe);
       throw error;
     }
+  }
+
+  /**
+   * @param {number} timeoutMs
+   * @returns {QuorateError | undefined} The error of a check that has waited at least this long in vain.
+   */
+  #silenceFor(timeoutMs) {
+    return this.#unreachable && this.#unreachable.timeoutMs >= timeoutMs ? this.#unreachable.error : undefined;
   }
 
   /**
@@ -152,7 +164,8 @@ class Breaker {
     if (probe) this.#keepProbing(probe);
   }
 
-  get #isOpen() {
+  /** Whether any call fails at once. */
+  get isOpen() {
     return Boolean(this.#unreachable ?? this.#longOutage) || this.#refused.size > 0;
   }
 
@@ -171,7 +184,7 @@ class Breaker {
   /** @returns {Promise<void>} */
   async #probeWhileOpen() {
     this.#isProbing = true;
-    while (this.#isOpen) {
+    while (this.isOpen) {
       // Unlike other timers, this one lets the process exit during an outage.
       await new Promise((resolve) => AbortSignal.timeout(PROBE_INTERVAL_MS).addEventListener("abort", resolve));
       // An answer is recorded like that of any call.

@@ -15,6 +15,7 @@ const { proxyStatuses } = require("./error.js");
  * @property {Record<string, string>} [headers]
  * @property {Promise<Answer | QuorateError>[]} [late] Collects the answers that the call has stopped waiting for.
  * @property {AbortSignal} [unsentSignal] Cancels the charge only while it cannot have been executed.
+ * @property {boolean} [isResentIfLost]
  * @property {boolean} [isMiddleware] Whether middleware has made it under the application's ID.
  */
 

@@ -12,6 +12,7 @@ const { Identity } = require("./identity.js");
 const { listing, rows } = require("./listing.js");
 const { Observer } = require("./observer.js");
 const { ACQUIRE, CALL, CHANGE, CHECK, CLIENT, KEYED, NAMED, OVERRIDE, PEEK, RESERVE, UNSCHEDULE, flag, only } = require("./options.js");
+const { Permits } = require("./permits.js");
 const { camelCased, decision, explanation, replayMark, usageRows, withScheduled } = require("./results.js");
 const { stateBody, syncLatest } = require("./sync.js");
 const { within } = require("./time.js");
@@ -28,12 +29,15 @@ const FINISHED_LATER = ["permits/release", "refund"];
 const ADJUST_UNSTORED = Symbol("adjustUnstored");
 /** Names a method that only the middleware may call. */
 const ABANDON = Symbol("abandon");
+/** Names a member that only the middleware may use. */
+const PERMITS = Symbol("permits");
 
 /** @implements {Api.Client} */
 class Client {
   #transport;
   #decider;
   #observer;
+  #permits;
   #waiters = new Waiters();
   #slots = new Slots();
 
@@ -43,6 +47,13 @@ class Client {
     this.#transport = new Transport(settings);
     this.#decider = new Decider(this.#transport, settings);
     this.#observer = new Observer(settings);
+    /** @type {import("./permits.js").Take} */
+    const take = (limits, timeoutMs) => this.#take("permits/take", { limits: limits.map(limitBody) }, { timeoutMs });
+    this.#permits = new Permits({ client: this, transport: this.#transport, decider: this.#decider, observer: this.#observer, take });
+  }
+
+  get [PERMITS]() {
+    return this.#permits;
   }
 
   /** @type {Api.Client["check"]} */
@@ -498,7 +509,7 @@ class Client {
   }
 }
 
-module.exports = { Client, ABANDON, ADJUST_UNSTORED };
+module.exports = { Client, ABANDON, ADJUST_UNSTORED, PERMITS };
 
 /**
  * @param {any} body A key's balance and lots, as the gateway sends them.

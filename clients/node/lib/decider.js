@@ -1,4 +1,4 @@
-// Gets the decision for a check or a peek: from the cluster, or in an outage from `onUnavailable`.
+// Gets the decision for a check or a peek: from the cluster, or in an outage from the fallback.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 /** @import { Superseded } from "./attempt-number.js" */
@@ -7,8 +7,8 @@
 /** @import { Call, Transport } from "./transport.js" */
 
 const { isInDoubt, mayLackRollback } = require("./charge.js");
-const { QuorateError } = require("./error.js");
-const { fallBack, outageChoice, parseFallback } = require("./fallback.js");
+const { QuorateError, withStatus } = require("./error.js");
+const { Fallback, fallBack, outageChoice } = require("./fallback.js");
 const { Identity, REFUND_IF_LATE } = require("./identity.js");
 const { FROM_MIDDLEWARE, REFUNDED_LATER, flag } = require("./options.js");
 const { Refunds } = require("./refunds.js");
@@ -42,7 +42,6 @@ async function untilRefunded(refund, timeoutMs, signal) {
 
 class Decider {
   #transport;
-  #onUnavailable;
   #identityState;
   /**
    * The call behind each decision that has an identity.
@@ -56,7 +55,7 @@ class Decider {
    */
   constructor(transport, { onUnavailable, proxyRetries, keepDenials }) {
     this.#transport = transport;
-    this.#onUnavailable = parseFallback(onUnavailable ?? "throw");
+    this.fallback = new Fallback(onUnavailable ?? "throw", transport.policies);
     this.#identityState = { proxyRetries: Boolean(proxyRetries), keepDenials: keepDenials ?? true };
     this.refunds = new Refunds(transport);
     this.operationTimeoutMs = transport.operationTimeoutMs;
@@ -78,17 +77,21 @@ class Decider {
    */
   async check(body, options) {
     const isLeftToGateway = options.refundIfLate === "gateway";
-    const refundIfLate = isLeftToGateway || flag(options, "refundIfLate", false);
+    const { policies } = this.#transport;
+    // A generated ID makes the check safe to repeat, and lets the client undo it.
+    const isBilled = policies.isBilled(body.limits) && !Identity.isIn(options);
+    const refundIfLate = isLeftToGateway || flag(options, "refundIfLate", isBilled);
     const chargeIfRefunded = flag(options, "chargeIfRefunded", false);
     if (chargeIfRefunded && options.requestId === undefined) throw new TypeError("chargeIfRefunded needs a requestId");
     const isPlain = !options.refundable && !Identity.isIn(options);
-    const isServedInOutage = (options.onUnavailable ?? this.#onUnavailable) === "allow";
+    const isServedInOutage = options.onUnavailable === undefined ? this.fallback.alwaysAllows(body.limits) : options.onUnavailable === "allow";
     const headers = refundIfLate && !isServedInOutage ? REFUND_IF_LATE : undefined;
     // Such a check gets an ID and not a handle, as a refundable check has no fallback.
     const isRefundedLater = REFUNDED_LATER in options;
+    const isResentIfLost = isPlain && !policies.mayBeBilled(body.limits);
     // An identity would keep a plain check from using leases, cached denials and early grants.
-    if (isPlain && !isRefundedLater && (!refundIfLate || (isLeftToGateway && isServedInOutage))) {
-      return this.decide({ route: "check", body }, body.limits, options);
+    if (isPlain && !isBilled && !isRefundedLater && (!refundIfLate || (isLeftToGateway && isServedInOutage))) {
+      return this.decide({ route: "check", body, isResentIfLost }, body.limits, options);
     }
     const isMiddleware = FROM_MIDDLEWARE in options;
     /** @type {Superseded[] | undefined} */
@@ -96,11 +99,11 @@ class Decider {
     if (isMiddleware) supersedes = ["refunded", "lapsed"];
     else if (chargeIfRefunded) supersedes = ["refunded"];
     else if (refundIfLate) supersedes = [];
-    const isDeferred = isPlain && isLeftToGateway && !isRefundedLater;
+    const isDeferred = isPlain && isLeftToGateway && !isBilled && !isRefundedLater;
     let identity = this.identity(options, { isOptional: isPlain, isDeferred, isRefundedLater, supersedes });
     while (identity.position <= MAX_SUCCESSORS + 1) {
       // If a proxy drops the number, the gateway could refund a grant on which a repeat passes, unless that has `chargeIfRefunded`.
-      const charge = { route: "check", body, identity, headers: chargeIfRefunded ? headers : undefined, isMiddleware };
+      const charge = { route: "check", body, identity, headers: chargeIfRefunded ? headers : undefined, isMiddleware, isResentIfLost };
       const result = await (refundIfLate ? this.#chargeOrUndo(charge, options) : this.charge(charge, options));
       // The caller of a plain check would take the client's own retry for a repeat of its request.
       if (isPlain) delete result?.replayed;
@@ -109,7 +112,7 @@ class Decider {
     }
     const error = new QuorateError("idempotency_key_reused", `the request ID was refunded over ${MAX_SUCCESSORS} times; use a new one`);
     // The order is not at fault, and is served once its ID has expired.
-    throw isMiddleware ? Object.assign(error, { status: 503, statusCode: 503 }) : error;
+    throw isMiddleware ? withStatus(error, 503) : error;
   }
 
   /**
@@ -139,20 +142,21 @@ class Decider {
    * @returns {Promise<Api.Decision>}
    */
   async decide(call, limits, options, refund) {
-    const usualMs = this.#transport.timeoutMs;
+    const usualMs = this.#transport.checkTimeoutMs(limits);
     const { timeoutMs = usualMs, onUnavailable, signal } = options;
-    const fallback = onUnavailable === undefined ? this.#onUnavailable : outageChoice(onUnavailable);
-    const sendNow = () => this.#transport.send(Object.assign({}, call, { timeoutMs, signal }));
+    const choice = onUnavailable === undefined ? undefined : outageChoice(onUnavailable);
+    const leavesSilentUrl = options.timeoutMs === undefined;
+    const sendNow = () => this.#transport.send(Object.assign({}, call, { timeoutMs, signal, leavesSilentUrl }));
     const send = refund ? () => untilRefunded(refund, timeoutMs, signal).then(sendNow) : sendNow;
     const probe = () => this.#transport.probe(limits);
     try {
       signal?.throwIfAborted();
       if (timeoutMs > usualMs) return decision(await send());
-      return decision(await this.#transport.breaker.run(send, limits, probe, timeoutMs === usualMs));
+      return decision(await this.#transport.breaker.run(send, limits, probe, usualMs, timeoutMs === usualMs));
     } catch (error) {
       if (error instanceof QuorateError) call.identity?.coverEarlierAttempts(error);
       if (!(error instanceof QuorateError && error.isUnavailable)) throw error;
-      return fallBack(fallback, limits, error);
+      return fallBack(choice ?? this.fallback.choose(limits, error), error);
     }
   }
 

@@ -31,4 +31,14 @@ const fromGateway = new WeakSet();
  */
 const proxyStatuses = new WeakMap();
 
-module.exports = { QuorateError, fromGateway, proxyStatuses };
+/**
+ * Marks `error` as those of `http-errors` are, so that Express, Fastify and NestJS all answer it with `status`.
+ * @param {QuorateError} error
+ * @param {number} status
+ * @returns {QuorateError}
+ */
+function withStatus(error, status) {
+  return Object.assign(error, { status, statusCode: status, expose: true });
+}
+
+module.exports = { QuorateError, fromGateway, proxyStatuses, withStatus };

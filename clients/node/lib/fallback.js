@@ -1,13 +1,18 @@
-// The client's own fallback, `onUnavailable`.
+// Decides a check in an outage: by the option `onUnavailable`, and by the policies that are known to fail open.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 /** @import { QuorateError } from "./error.js" */
+/** @import { KnownPolicies } from "./known-policies.js" */
 
 const { fromGateway } = require("./error.js");
 
 const OUTAGE_RETRY_AFTER_SECONDS = 1;
 
-/** @typedef {Api.OnUnavailable | Map<string, Api.OnUnavailable>} Fallback One choice for all policies, or one for each. */
+const ALLOW_ALL =
+  'onUnavailable: "allow" would also open the policies that fail closed; remove it, and set on_unavailable = "fail_open" in each policy ' +
+  'that may fail open, or choose by policy, as in onUnavailable: { "per-user": "allow" }';
+
+/** @typedef {readonly { policy?: string }[]} Limits */
 
 /**
  * @param {unknown} choice
@@ -18,38 +23,66 @@ function outageChoice(choice) {
   throw new TypeError(`onUnavailable must be "throw", "allow" or "deny", not ${JSON.stringify(choice)}`);
 }
 
-/**
- * @param {unknown} option The client's `onUnavailable`.
- * @returns {Fallback}
- */
-function parseFallback(option) {
-  if (Object.prototype.toString.call(option) !== "[object Object]") return outageChoice(option);
-  return new Map(Object.entries(/** @type {object} */ (option)).map(([policy, choice]) => [policy, outageChoice(choice)]));
-}
+class Fallback {
+  #policies;
+  /** @type {Map<string, Api.OnUnavailable>} */
+  #listed = new Map();
+  /** @type {Api.OnUnavailable} */
+  #otherwise = "throw";
 
-/**
- * @param {Fallback} fallback
- * @param {readonly { policy?: string }[]} limits
- * @param {QuorateError} cause
- * @returns {Api.OnUnavailable}
- */
-function choose(fallback, limits, cause) {
-  if (typeof fallback === "string") return fallback;
-  if (fromGateway.has(cause)) return "throw";
-  const choices = limits.map(({ policy = "" }) => fallback.get(policy) ?? "throw");
-  if (choices.length === 0 || choices.includes("throw")) return "throw";
-  return choices.includes("deny") ? "deny" : "allow";
+  /**
+   * @param {unknown} option The client's `onUnavailable`.
+   * @param {KnownPolicies} policies
+   */
+  constructor(option, policies) {
+    if (option === "allow") throw new TypeError(ALLOW_ALL);
+    this.#policies = policies;
+    if (Object.prototype.toString.call(option) !== "[object Object]") this.#otherwise = outageChoice(option);
+    else for (const [policy, choice] of Object.entries(/** @type {object} */ (option))) this.#listed.set(policy, outageChoice(choice));
+  }
+
+  /**
+   * Returns whether every outage allows a check of `limits`.
+   * @param {Limits} limits
+   * @returns {boolean}
+   */
+  alwaysAllows(limits) {
+    return limits.every(({ policy = "" }) => this.#choiceFor(policy, true) === "allow");
+  }
+
+  /**
+   * Returns the strictest choice of `limits` for the outage `cause`.
+   * @param {Limits} limits
+   * @param {QuorateError} cause
+   * @returns {Api.OnUnavailable}
+   */
+  choose(limits, cause) {
+    this.#policies.refresh();
+    const choices = limits.map(({ policy = "" }) => this.#choiceFor(policy, fromGateway.has(cause)));
+    if (choices.length === 0 || choices.includes("throw")) return "throw";
+    return choices.includes("deny") ? "deny" : "allow";
+  }
+
+  /**
+   * @param {string} policy
+   * @param {boolean} isRefused Whether a gateway has answered 503.
+   * @returns {Api.OnUnavailable}
+   */
+  #choiceFor(policy, isRefused) {
+    const listed = this.#listed.get(policy);
+    if (this.#policies.failsOpen(policy) && (listed ?? "allow") === "allow") return "allow";
+    if (listed === undefined) return this.#otherwise;
+    return isRefused ? "throw" : listed;
+  }
 }
 
 /**
  * Returns the decision that replaces the outage `cause`, or throws that.
- * @param {Fallback} fallback
- * @param {readonly { policy?: string }[]} limits
+ * @param {Api.OnUnavailable} choice
  * @param {QuorateError} cause
  * @returns {Api.Decision}
  */
-function fallBack(fallback, limits, cause) {
-  const choice = choose(fallback, limits, cause);
+function fallBack(choice, cause) {
   if (choice === "throw") throw cause;
   /** @type {Api.Decision} */
   const result = { allowed: choice === "allow", degraded: true, decidedBy: "on_unavailable", limits: [], headers: {}, cause };
@@ -58,4 +91,4 @@ function fallBack(fallback, limits, cause) {
   return { ...result, retryAfterMs: seconds * 1000, headers: { "retry-after": String(seconds) } };
 }
 
-module.exports = { fallBack, outageChoice, parseFallback };
+module.exports = { Fallback, fallBack, outageChoice };

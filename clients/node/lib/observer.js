@@ -59,10 +59,7 @@ class Observer {
    * @param {Api.Decision} decision
    */
   #warnOfFallback(limits, { allowed, decidedBy, cause }) {
-    if (cause && allowed && fromGateway.has(cause)) {
-      const advice = 'to keep such policies closed, choose by policy, as in onUnavailable: { "per-user": "allow" }';
-      warn(this, "override", `the fallback onUnavailable: "allow" overrides a gateway's 503 for ${named(limits)}; ${advice}`);
-    } else if (cause) {
+    if (cause) {
       warn(this, "fallback", `the fallback onUnavailable has ${allowed ? "allowed" : "denied"} a call for ${named(limits)}; ${explained(cause)}`);
     } else if (decidedBy === "local" || decidedBy === "fail_open") {
       warn(this, "fallback", `the gateway has decided ${named(limits)} by the fallback ${decidedBy}, without the cluster; ${CHECK_CLUSTER}`);

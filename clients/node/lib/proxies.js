@@ -4,8 +4,8 @@
 
 const { PROCESS, warn } = require("./warn.js");
 
-/** Private, loopback and link-local addresses, as a socket reports them. */
-const INTERNAL = /^(?:(?:::ffff:)?(?:10|127|192\.168|169\.254|172\.(?:1[6-9]|2\d|3[01]))\.|::1$|f[cd][\da-f]{2}:|fe[89ab][\da-f]:)/i;
+/** Private, shared (100.64.0.0/10), loopback and link-local addresses, as a socket reports them. */
+const INTERNAL = /^(?:(?:::ffff:)?(?:10|127|192\.168|169\.254|172\.(?:1[6-9]|2\d|3[01])|100\.(?:6[4-9]|[7-9]\d|1[01]\d|12[0-7]))\.|::1$|f[cd][\da-f]{2}:|fe[89ab][\da-f]:)/i;
 const FORGED_ADDRESS = "192.0.2.1";
 /** An address that is reserved for documentation, and so is nobody's proxy. */
 const STRANGE_PROXY = "203.0.113.251";

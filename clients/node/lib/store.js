@@ -14,6 +14,7 @@ const { warn } = require("./warn.js");
 
 /** The policy in deploy/adapter-policy.toml. */
 const DEFAULT_POLICY = "counters";
+const DEFAULT_PREFIX = "rl:";
 /** The largest limit that a caller may supply. It stands in for an unknown limit, and is the count of a blocked key. */
 const NO_LIMIT = 1e12;
 /** The suffixes of the policies in deploy/adapter-policy-aligned.toml, by the window's milliseconds. */
@@ -45,6 +46,23 @@ const ALIGNED_WINDOWS = new Map([
 function knownLimit({ max, limit = max }) {
   // A function needs the request, which a store never sees. express-slow-down has the limit 0, and denies nothing.
   return typeof limit === "number" && limit > 0 && limit <= NO_LIMIT ? Math.floor(limit) : undefined;
+}
+
+/**
+ * The settings of the limiter that counts under the default prefix, by policy.
+ * @type {Map<string, string>}
+ */
+const firstSettings = new Map();
+
+/**
+ * Returns the prefix of a store that was given none. Limiters with different settings get different ones.
+ * @param {string} policy
+ * @param {string} settings
+ * @returns {string}
+ */
+function defaultPrefix(policy, settings) {
+  if (!firstSettings.has(policy)) firstSettings.set(policy, settings);
+  return firstSettings.get(policy) === settings ? DEFAULT_PREFIX : `${DEFAULT_PREFIX}${settings}:`;
 }
 
 /**
@@ -81,6 +99,7 @@ function hits(totalHits, resetAfterMs = 0) {
 class QuorateStore {
   #client;
   #policy;
+  #hasOwnPrefix;
   /** @type {number | undefined} */
   #windowMs;
   #wantsAligned;
@@ -98,7 +117,8 @@ class QuorateStore {
     this.#wantsAligned = flag({ aligned }, "aligned", false);
     this.#client = client ?? new Client(others);
     this.#policy = policy ?? DEFAULT_POLICY;
-    this.prefix = prefix ?? "rl:";
+    this.prefix = prefix ?? DEFAULT_PREFIX;
+    this.#hasOwnPrefix = this.prefix === prefix;
   }
 
   /**
@@ -108,6 +128,7 @@ class QuorateStore {
   init(options) {
     this.#windowMs = Math.ceil(options.windowMs);
     this.#limit = knownLimit(options);
+    if (!this.#hasOwnPrefix) this.prefix = defaultPrefix(this.#policy, `${this.#limit ?? "any"}/${this.#windowMs}`);
     this.#decrements = Boolean(options.skipFailedRequests || options.skipSuccessfulRequests);
     this.#isAligned = this.#wantsAligned && this.#limit !== undefined && !this.#decrements && ALIGNED_WINDOWS.has(options.windowMs);
   }

@@ -1,4 +1,4 @@
-// Sends a call to one of the gateways, and repeats it until its deadline if that cannot execute it twice.
+// Sends a call to one of the gateways, and repeats it until its deadline if that cannot bill it twice.
 //
 // Calls beyond `maxConnections` wait in a queue. That time does not count as long as other calls get answers, so a burst
 // cannot pass for an outage.
@@ -17,6 +17,7 @@ const { Gateway } = require("./http/gateway.js");
 const { headerMerger } = require("./http/merged-headers.js");
 const { canBypassFetch } = require("./http/runtime.js");
 const { InFlight } = require("./in-flight.js");
+const { KnownPolicies } = require("./known-policies.js");
 const { flag } = require("./options.js");
 const { Semaphore } = require("./semaphore.js");
 const { Stalls } = require("./stalls.js");
@@ -25,6 +26,10 @@ const { backoffMs, within } = require("./time.js");
 
 /** Exceeds the gateway's default deadline, so that a policy's own `on_unavailable` decides first. */
 const CHECK_TIMEOUT_MS = 1500;
+/** Exceeds the 3 s for which a gateway waits out an election if a policy fails closed. */
+const FAIL_CLOSED_TIMEOUT_MS = 3500;
+/** A lost machine resets no connection. A running gateway answers sooner than this, except in an election. */
+const SILENT_URL_TIMEOUT_MS = 1100;
 /** The least default timeout of calls that wait for a commit. It covers the election of a leader. */
 const OPERATION_TIMEOUT_MS = 5000;
 const MAX_QUEUED_CALLS = 65_536;
@@ -46,6 +51,8 @@ fromGateway.add(NO_CLUSTER);
  * @property {Record<string, string>} [headers]
  * @property {number} timeoutMs
  * @property {boolean} [isRepeatable] Whether a repeat is harmless even without an identity.
+ * @property {boolean} [isResentIfLost] Whether a second charge is better than a refusal, if an attempt gets no gateway's answer.
+ * @property {boolean} [leavesSilentUrl] Whether, under the default timeouts, an attempt ends in time for one at the next URL.
  * @property {boolean} [isReadOnly] Whether the call changes nothing, and so is repeatable.
  * @property {boolean} [isProbe] Whether to ask each gateway only once, so that no backoff keeps the process alive.
  * @property {boolean} [isUrgent] Whether the call passes others in the queue, because its handle expires.
@@ -68,6 +75,14 @@ function limitsOf({ body }) {
 }
 
 /**
+ * @param {Attempt["call"]} call
+ * @returns {boolean}
+ */
+function isRepeatable({ isReadOnly, isRepeatable: isHarmless, identity }) {
+  return Boolean(isReadOnly || isHarmless || (identity && !identity.isDropped));
+}
+
+/**
  * @param {string} text
  * @returns {string} The URL to which routes are appended.
  */
@@ -86,6 +101,7 @@ class Transport {
   #mayBatch;
   #usesNodeHttp;
   #token;
+  #hasDefaultTimeouts;
   /** @type {{ token?: string, headers: Record<string, string> } | undefined} */
   #latestHeaders;
   #mergeHeaders = headerMerger();
@@ -106,6 +122,7 @@ class Transport {
     this.#inFlight = new InFlight(this.#stalls, maxConnections);
     this.#lateConnections = new Semaphore(this.#inFlight.maxConnections);
     this.timeoutMs = timeoutMs ?? CHECK_TIMEOUT_MS;
+    this.#hasDefaultTimeouts = this.timeoutMs !== timeoutMs;
     this.operationTimeoutMs = Math.max(this.timeoutMs, OPERATION_TIMEOUT_MS);
     this.breaker = new Breaker(this.operationTimeoutMs);
     this.#urls = (typeof url === "string" ? url.split(",") : url).map((one) => baseUrl(one.trim()));
@@ -113,6 +130,16 @@ class Transport {
     this.#mayBatch = flag({ batch }, "batch", true);
     this.#usesNodeHttp = flag({ nodeHttp }, "nodeHttp", false);
     if (this.#urls.length === 0) throw new TypeError("the list of gateways is empty");
+    this.policies = new KnownPolicies(this.#urls);
+  }
+
+  /**
+   * Returns the timeout of a check or peek that has none of its own.
+   * @param {readonly { policy?: string }[]} limits
+   * @returns {number}
+   */
+  checkTimeoutMs(limits) {
+    return this.#hasDefaultTimeouts && this.policies.mayFailClosed(limits) ? FAIL_CLOSED_TIMEOUT_MS : this.timeoutMs;
   }
 
   /**
@@ -157,8 +184,7 @@ class Transport {
       this.#stalls.leave();
       throw error;
     }
-    // Only closing its connection cancels a call, so one with a signal shares neither its deadline nor a batch.
-    const stop = this.#deadlines.acquire(boundedMs, leftMs, this.#mayBatch && !signal && canBypassFetch());
+    const stop = this.#deadlines.acquire(boundedMs, leftMs, this.#sharesDeadline(call));
     const abort = () => stop.abort();
     signal?.addEventListener("abort", abort);
     try {
@@ -178,6 +204,15 @@ class Transport {
       this.#inFlight.leave(admitted);
       this.#stalls.leave();
     }
+  }
+
+  /**
+   * Only closing its connection cancels a call, so one with a signal shares neither its deadline nor a batch.
+   * @param {Call} call
+   * @returns {boolean}
+   */
+  #sharesDeadline(call) {
+    return this.#mayBatch && !call.signal && canBypassFetch();
   }
 
   /**
@@ -244,10 +279,12 @@ class Transport {
       const headers = this.#mergeHeaders(common, call.headers, own?.headers);
       const index = this.#current;
       const request = { call, url: this.#urls[index] + call.route, headers, body, timeoutMs, stop, unsentStop };
-      const result = await (call.late ? this.#postAndLinger(index, request, call.late) : this.#post(index, request));
+      const isBrief = this.#leavesSilentUrl(call, lastRepeatAt);
+      const result = await (isBrief ? this.#attemptBriefly(call, index, request) : this.#attempt(call, index, request));
       if (!(result instanceof QuorateError && result.isUnavailable)) this.#answeredAt = this.#stalls.now();
       if (!(result instanceof QuorateError)) {
         identity?.recordAnswer(result);
+        this.#learn(call, result);
         if (result.body.degraded === true) {
           this.breaker.recordGatewayAnswer(limitsOf(call));
         } else {
@@ -260,6 +297,8 @@ class Transport {
         this.#refusedAt = this.#stalls.now();
         this.breaker.recordGatewayAnswer();
       }
+      // A gateway that is in doubt has already sent the check again, if that was safe.
+      const isResent = call.isResentIfLost && !(fromGateway.has(result) && result.mayHaveCharged);
       // One gateway's 503 stands even if the next one cannot be reached.
       if (outage && fromGateway.has(outage)) fromGateway.add(result);
       mayHaveCharged ||= result.mayHaveCharged && !call.isReadOnly;
@@ -269,8 +308,7 @@ class Transport {
       if (!result.isUnavailable) throw result;
       outage = result;
       this.#current = (index + 1) % this.#urls.length;
-      const isRepeatable = call.isReadOnly || call.isRepeatable || (identity && !identity.isDropped);
-      if (mayHaveCharged && !isRepeatable) throw result;
+      if (mayHaveCharged && !isRepeatable(call) && !isResent) throw result;
       // A repeat has less time than the gateway's deadline, so its grant can cross the timeout. Only an ID can refund that.
       if (identity) identity.isDeferred = false;
       if (call.isProbe && attempt >= this.#urls.length) throw result;
@@ -283,13 +321,63 @@ class Transport {
   }
 
   /**
+   * @param {{ body: Record<string, any> }} call
+   * @param {Answer} answer
+   */
+  #learn({ body }, { headers }) {
+    const header = headers["quorate-policies"];
+    if (typeof header === "string") this.policies.learn(body.limits ?? [body], header);
+  }
+
+  /**
+   * @param {Call} call
+   * @param {number} lastRepeatAt
+   * @returns {boolean}
+   */
+  #leavesSilentUrl(call, lastRepeatAt) {
+    if (!call.leavesSilentUrl || !this.#hasDefaultTimeouts || this.#urls.length === 1) return false;
+    return performance.now() + SILENT_URL_TIMEOUT_MS < lastRepeatAt && (isRepeatable(call) || call.isResentIfLost === true);
+  }
+
+  /**
+   * Makes one attempt, which ends before the call's deadline.
+   * @param {Call} call
+   * @param {number} index
+   * @param {Attempt} attempt
+   * @returns {Promise<Outcome>}
+   */
+  async #attemptBriefly(call, index, attempt) {
+    const timeoutMs = SILENT_URL_TIMEOUT_MS;
+    const stop = this.#deadlines.acquire(timeoutMs, timeoutMs, this.#sharesDeadline(call));
+    const abort = () => stop.abort();
+    if (call.signal?.aborted) abort();
+    call.signal?.addEventListener("abort", abort);
+    try {
+      return await this.#attempt(call, index, { ...attempt, timeoutMs, stop });
+    } finally {
+      call.signal?.removeEventListener("abort", abort);
+      this.#deadlines.release(stop);
+    }
+  }
+
+  /**
+   * @param {Call} call
+   * @param {number} index
+   * @param {Attempt} attempt
+   * @returns {Promise<Outcome>}
+   */
+  #attempt({ late }, index, attempt) {
+    return late ? this.#postAndLinger(index, attempt, late) : this.#post(index, attempt);
+  }
+
+  /**
    * Makes one attempt. It never rejects.
    * @param {number} index The gateway.
    * @param {Attempt} attempt
    * @returns {Promise<Outcome>}
    */
   #post(index, attempt) {
-    if (!canBypassFetch()) return postWithFetch(attempt);
+    if (!canBypassFetch()) return postWithFetch(attempt, isRepeatable(attempt.call) || attempt.call.isResentIfLost === true);
     this.#gateways[index] ??= new Gateway(this.#urls[index], { mayBatch: this.#mayBatch, usesNodeHttp: this.#usesNodeHttp });
     return this.#gateways[index].post(attempt);
   }
@@ -335,4 +423,4 @@ class Transport {
   }
 }
 
-module.exports = { OPERATION_TIMEOUT_MS, Transport, limitsOf };
+module.exports = { OPERATION_TIMEOUT_MS, Transport, baseUrl, limitsOf };

@@ -8,6 +8,7 @@ const http = require("node:http");
 const os = require("node:os");
 const path = require("node:path");
 const readline = require("node:readline");
+require("./cache.js");
 
 const BINARIES = process.env.QUORATE_BINARIES ?? path.join(__dirname, "../../../target/debug");
 const PORT = 24200;
@@ -134,4 +135,4 @@ function untilServing(url) {
   return until(() => fetch(url).then((response) => response.ok, () => false));
 }
 
-module.exports = { PORT, collect, serve, startCluster, until, untilServing };
+module.exports = { BINARIES, PORT, collect, serve, startCluster, until, untilServing };

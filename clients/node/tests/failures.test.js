@@ -37,6 +37,11 @@ function gateway(context, routes) {
   return seen;
 }
 
+/** Returns the headers of each check that the latest `gateway` has got. */
+function checkHeaders() {
+  return fetch.mock.calls.filter((call) => call.arguments[0].endsWith("/check")).map((call) => call.arguments[1].headers);
+}
+
 /** @returns {Promise<unknown> & { resolve: Function }} */
 function deferred() {
   let resolve;
@@ -253,7 +258,7 @@ test("the middleware sends a plain check if its random ID finds no memory or is 
   const refused = gateway(context, { check: [failure("full"), GRANT] });
   assert.equal((await visit({ client: new Client({ proxyRetries: true }) })).allowed, true);
   assert.deepEqual(Object.keys(refused.check[1]), ["limits"]);
-  assert.deepEqual(Object.keys(fetch.mock.calls[1].arguments[1].headers), ["content-type"]);
+  assert.deepEqual(Object.keys(checkHeaders()[1]), ["content-type"]);
 
   const seen = gateway(context, { check: [GRANT, { ...GRANT, replayed: true }] });
   await visit({ client: new Client(), refundIfLate: false });
@@ -262,11 +267,11 @@ test("the middleware sends a plain check if its random ID finds no memory or is 
 });
 
 test("by default the middleware sends a plain check, and leaves its refund to the gateway", async (context) => {
-  for (const [onUnavailable, expected] of [["throw", "true"], ["allow", undefined]]) {
+  for (const [onUnavailable, expected] of [["throw", "true"], [{ p: "allow" }, "true"]]) {
     const seen = gateway(context, { check: [GRANT] });
     await visit({ client: new Client({ onUnavailable }), refundIfLate: undefined });
     assert.deepEqual(Object.keys(seen.check[0]), ["limits"]);
-    assert.equal(fetch.mock.calls[0].arguments[1].headers["quorate-refund-if-late"], expected);
+    assert.equal(checkHeaders()[0]["quorate-refund-if-late"], expected);
   }
 });
 

@@ -25,6 +25,7 @@ async function start(context, routes, options) {
   const seen = { check: [], peek: [], reserve: [], refund: [], batch: [], "give-up": [] };
   const url = await serve(context, async (request, response) => {
     const route = request.url.replace("/v1/", "");
+    if (route === "permits/take") return response.writeHead(409).end(JSON.stringify(failure("not_applicable")));
     const call = { ...request.headers, socket: request.socket, body: await json(request).catch(() => undefined) };
     const index = seen[route].push(call) - 1;
     const { replayed, isFiltered, proxyStatus = 200, ...body } = await (Array.isArray(routes[route]) ? routes[route][index] : routes[route](call));

@@ -5,6 +5,7 @@ const assert = require("node:assert/strict");
 const { test } = require("node:test");
 const { setImmediate } = require("node:timers/promises");
 const { Client } = require("..");
+require("./cache.js");
 
 const GRANT = { allowed: true, degraded: false, decided_by: "cluster", limits: [] };
 const OUTAGE = { code: "unavailable", detail: "no leader", may_have_charged: false };

@@ -70,16 +70,12 @@ test("the client's fallback ends when a gateway is back, even if that answers 50
   await until(async () => (await outcome(client.check("p", "k"))) === "unavailable");
 });
 
-test('"allow" overrides a 503, and no other warning hides that', async (context) => {
+test('"allow" for all policies is refused, and a call can still choose it', async (context) => {
+  assert.throws(() => new Client({ onUnavailable: "allow" }), { name: "TypeError", message: /on_unavailable = "fail_open".*choose by policy/ });
   const warnings = captureWarnings(context);
-  const { url } = gateway(context, (body) => (body.limits[0].policy === "closed" ? failure("unavailable") : FAIL_OPEN));
-  const client = new Client({ url, timeoutMs: 100, onUnavailable: "allow" });
-  await client.check("open", "k", { timeoutMs: 60_000 });
-  assert.equal(await outcome(client.check("closed", "k")), "true by on_unavailable");
-  assert.deepEqual(warnings.map((line) => line.match(/by the fallback fail_open|overrides a gateway's 503/)?.[0]), [
-    "by the fallback fail_open",
-    "overrides a gateway's 503",
-  ]);
+  const client = new Client({ url: gateway(context, () => failure("unavailable")).url, timeoutMs: 100 });
+  assert.equal(await outcome(client.check("closed", "k", { onUnavailable: "allow" })), "true by on_unavailable");
+  assert.match(warnings.join("\n"), /^quorate: the fallback onUnavailable has allowed a call for "closed"[^\n]*$/);
 });
 
 test("a fallback under the store, a missing policy and refused credentials are each logged", async (context) => {

@@ -242,7 +242,7 @@ test("the libraries and an operator's tools agree", async (t) => {
   }
 
   await t.test("a block holds under a limit that is a function", async () => {
-    const visit = await start(rateLimit, {}, { limit: () => 2 });
+    const visit = await start(rateLimit, { prefix: "rl:" }, { limit: () => 2 });
     await client.block("counters", "rl:blocked", HOUR_MS);
     assert.deepEqual([served(await visit("blocked", 3)), served(await visit("free", 3))], [0, 2]);
   });

@@ -161,7 +161,7 @@ test("calls move to the next gateway", async (context) => {
 });
 
 test("onUnavailable decides after the deadline, but not after a refusal", async (context) => {
-  const client = new Client({ url: (await scripted(context)).url, timeoutMs: 30, onUnavailable: "allow" });
+  const client = new Client({ url: (await scripted(context)).url, timeoutMs: 30, onUnavailable: { p: "allow" } });
   const { allowed, degraded, cause } = await client.check("p", "k");
   assert.deepEqual([allowed, degraded, cause.code], [true, true, "deadline"]);
   const denied = await client.check("p", "k", { onUnavailable: "deny" });
@@ -169,13 +169,13 @@ test("onUnavailable decides after the deadline, but not after a refusal", async 
   await assert.rejects(client.peek("p", "k", { onUnavailable: "throw" }), { code: "deadline", mayHaveCharged: false });
 
   const { url } = await scripted(context, [401, { code: "unauthenticated", detail: "no", may_have_charged: false }], [200, {}]);
-  const refused = new Client({ url, timeoutMs: 60_000, onUnavailable: "allow" });
+  const refused = new Client({ url, timeoutMs: 60_000, onUnavailable: { p: "allow" } });
   await assert.rejects(refused.check("p", "k"), { code: "unauthenticated" });
   await assert.rejects(refused.check("p", "k"), { code: "protocol" });
 });
 
 test("a signal cancels a call", async (context) => {
-  const client = new Client({ url: (await scripted(context)).url, timeoutMs: 60_000, onUnavailable: "allow" });
+  const client = new Client({ url: (await scripted(context)).url, timeoutMs: 60_000, onUnavailable: { p: "allow" } });
   await assert.rejects(client.check("p", "k", { signal: AbortSignal.timeout(10) }), { name: "TimeoutError" });
 });
 
@@ -232,7 +232,7 @@ test("an option that would be ignored is refused before anything is sent", async
 
 test("a port that does not speak HTTP/1.1 is no outage", async (context) => {
   const url = await serve(context, (request) => request.socket.end("\0\0\0\x04\0\0\0\0\0"));
-  const check = new Client({ url, onUnavailable: "allow" }).check("p", "k");
+  const check = new Client({ url, onUnavailable: { p: "allow" } }).check("p", "k");
   await assert.rejects(check, { code: "protocol", message: /use the port of the HTTP API/ });
 });
 

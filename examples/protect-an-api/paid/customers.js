@@ -4,6 +4,6 @@
  */
 export function customerOf(request) {
   const customer = request.headers.authorization?.match(/^Bearer token-(.+)$/)?.[1];
-  if (!customer) throw Object.assign(new Error("Unauthorized"), { statusCode: 401 });
+  if (!customer) throw Object.assign(new Error("Unauthorized"), { status: 401, statusCode: 401, expose: true });
   return customer;
 }

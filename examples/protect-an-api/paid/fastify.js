@@ -4,7 +4,7 @@ import { customerOf } from "./customers.js";
 import { once, orderId } from "./orders.js";
 import { makeReport } from "./reports.js";
 
-export const client = new Client({ url: process.env.QUORATE_URL, timeoutMs: 3500 });
+export const client = new Client({ url: process.env.QUORATE_URL });
 /** @type {import("fastify").preHandlerHookHandler} */
 export const bill = fastifyHook({
   client,

@@ -23,7 +23,7 @@ export function orderId({ method, originalUrl, headers, body }) {
 export async function once(customer, order, work) {
   if (!order) return work();
   const name = JSON.stringify([customer, order]);
-  if (running.has(name)) throw Object.assign(new Error("This order is still running"), { statusCode: 409 });
+  if (running.has(name)) throw Object.assign(new Error("This order is still running"), { status: 409, statusCode: 409, expose: true });
   running.add(name);
   try {
     if (!results.has(name)) results.set(name, await work());

@@ -9,10 +9,12 @@ const { QuorateError, fromGateway, proxyStatuses } = require("../error.js");
 const PROXY_OUTAGES = [502, 503, 504];
 /** Failed verifications of the gateway's certificate. They are no outage, so they must not fail open. */
 const UNTRUSTED = /CERT|UNABLE_TO_VERIFY|^ERR_(SSL|TLS)_/;
+/** Deno's errors have no codes. */
+const UNTRUSTED_IN_DENO = /invalid peer certificate/;
 
 /**
  * @typedef {object} Attempt
- * @property {{ route: string, identity?: Identity }} call
+ * @property {{ route: string, identity?: Identity, isReadOnly?: boolean, isRepeatable?: boolean, isResentIfLost?: boolean }} call
  * @property {string} url
  * @property {Record<string, string>} headers
  * @property {string} body
@@ -26,14 +28,14 @@ const UNTRUSTED = /CERT|UNABLE_TO_VERIFY|^ERR_(SSL|TLS)_/;
 
 /**
  * @param {string} url
- * @param {any} error Its `cause` is the socket's error.
+ * @param {any} error Its `cause` is the socket's error, except in Bun, where it has the code itself.
  * @param {boolean} isSent Whether any byte of the request may have been sent.
  * @returns {QuorateError}
  */
 function networkError(url, error, isSent) {
-  const code = String(error.cause?.code);
+  const code = String(error.cause?.code ?? error.code);
   const message = `cannot call ${url}: ${error.cause?.message || error.cause?.code || error.message}`;
-  if (UNTRUSTED.test(code)) return new QuorateError("forbidden", message, { cause: error });
+  if (UNTRUSTED.test(code) || UNTRUSTED_IN_DENO.test(message)) return new QuorateError("forbidden", message, { cause: error });
   if (code === "HPE_INVALID_CONSTANT") {
     const advice = "use the port of the HTTP API, such as 8080, and https:// if it has a certificate";
     return new QuorateError("protocol", `${message}; ${advice}`, { mayHaveCharged: true, cause: error });
