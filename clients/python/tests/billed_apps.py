@@ -226,3 +226,7 @@ async def asgi(scope: dict[str, Any], receive: Any, send: Any) -> None:
             await Response(status_code=504)(scope, receive, send)
     finally:
         count(scope, "done")
+
+
+async def asgi_with_lifespan(scope: dict[str, Any], receive: Any, send: Any) -> None:
+    await ASGI[os.environ["SITE"]](scope, receive, send)

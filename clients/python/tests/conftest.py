@@ -57,6 +57,18 @@ for name in [name for name in os.environ if name.startswith("QUORATE_") and name
     del os.environ[name]
 
 
+@pytest.fixture(scope="session", autouse=True)
+def shared_cache(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Keeps the policies of clients that several tests share out of the user's cache."""
+    os.environ["XDG_CACHE_HOME"] = str(tmp_path_factory.mktemp("cache"))
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Starts each test on a machine that has never reached a cluster."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
+
+
 @pytest.fixture
 def fake() -> FakeCluster:
     return FakeCluster(POLICIES + ADAPTER_POLICY)

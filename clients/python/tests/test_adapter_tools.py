@@ -163,13 +163,6 @@ def test_event_between_a_denial_and_its_count(fake: FakeCluster, client: Client,
     assert end.value.value[0] == total
 
 
-def test_hit_waits_longer_than_its_clients_timeout(cluster: Cluster) -> None:
-    client: Any = Client(cluster.endpoints, timeout=0.0001, connect_timeout=20)
-    with client:
-        storage: Any = storage_from_string("quorate://", client=client)
-        assert [storage.incr("short timeout", 600) for _ in range(5)] == [1, 2, 3, 4, 5]
-
-
 def test_started_call_is_sent_before_it_is_awaited(fake: FakeCluster, client: Client) -> None:
     client.peek("counters", "k")
     steps = started(client._connection.check((quorate._native.LimitSpec("counters", "k", 1),)))

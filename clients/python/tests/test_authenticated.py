@@ -176,7 +176,8 @@ def test_flask_limits_can_verify_a_jwt(fake: FakeCluster, client: Client, caplog
     ]
     assert statuses(web, 1, "/login", authorization=expired) + statuses(web, 1, authorization=expired) == [200, 401]
     assert statuses(web, 1, authorization="Bearer wrong") + [web.options("/").status_code] == [422, 200]
-    assert (fake.remaining("monthly", "everyone"), caplog.text) == (4992, "")
+    # `monthly` is billed, so it has not counted the OPTIONS request.
+    assert (fake.remaining("monthly", "everyone"), caplog.text) == (4993, "")
 
 
 def test_signing_in_is_no_late_key(client: Client, caplog: pytest.LogCaptureFixture) -> None:

@@ -361,10 +361,12 @@ def test_status_of_flasks_error_page_counts_too(fake: FakeCluster, client: Clien
 
 
 def test_refund_that_fails_warns_and_lets_the_response_pass(
-    fake: FakeCluster, client: Client, caplog: pytest.LogCaptureFixture
+    fake: FakeCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
+    client = fake.client()
+
     def handler(_: object, start: Any) -> list[bytes]:
-        client.close()
+        fake.set_unavailable()
         start("500 Failed", [])
         return [b"sorry"]
 

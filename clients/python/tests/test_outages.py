@@ -122,21 +122,18 @@ def test_calls_with_ids_and_handles_wait_for_a_restart(node: Node, is_async: boo
     assert used(client, key) == 17
 
 
-def test_only_a_client_that_asks_for_it_fails_open_beside_an_empty_cluster(node: Node) -> None:
-    fails_open = {"monthly": "fail_open", "montly": "fail_open"}
-    strict = connect(node, on_unavailable=fails_open)
-    lenient = connect(node, on_unavailable=fails_open, lost_policies_as_outage=True)
+def test_policy_that_a_replaced_cluster_had_counts_as_an_outage(node: Node) -> None:
+    client = connect(node, on_unavailable={"monthly": "fail_open", "montly": "fail_open"})
     with pytest.raises(UnknownPolicyError):
-        lenient.check("montly", "acme")
+        client.check("montly", "acme")
     node.wipe()
     node.start()
-    eventually(lambda: send(instance(wsgi, strict, "monthly", "acme", timeout=0.1), "") == 500)
+    eventually(lambda: "monthly" in str(client.check("monthly", "acme", timeout=0.1).cause))
     for build in wsgi, asgi:
         for order in "", "r":
-            assert send(instance(build, strict, "monthly", "acme"), order) == 500
-            assert send(instance(build, lenient, "monthly", "acme"), order) == 200
-            assert send(instance(build, lenient, "lockout", "acme", timeout=0.1), order) == 503
+            assert send(instance(build, client, "monthly", "acme"), order) == 200
+            assert send(instance(build, client, "lockout", "acme", timeout=0.1), order) == 503
     node.apply(POLICIES)
-    eventually(lambda: not lenient.check("monthly", "acme").degraded)
+    eventually(lambda: not client.check("monthly", "acme").degraded)
     with pytest.raises(UnknownPolicyError):
-        lenient.check("montly", "acme")
+        client.check("montly", "acme")

@@ -23,6 +23,7 @@ name = "monthly"
 algorithm = "fixed_window"
 limit = 5000
 calendar = "month"
+record_usage = true
 
 [[policy]]
 name = "paced"
@@ -33,6 +34,7 @@ rate = "1/s"
 GUNICORN = "gunicorn billed_apps:wsgi --bind fd://{} --graceful-timeout 1"
 SERVERS = {
     "uvicorn": "uvicorn billed_apps:asgi --fd {} --lifespan off --timeout-graceful-shutdown 1",
+    "uvicorn-lifespan": "uvicorn billed_apps:asgi_with_lifespan --fd {} --lifespan on --timeout-graceful-shutdown 1",
     "gunicorn": f"{GUNICORN} --threads 4",
     "gevent": f"{GUNICORN} --worker-class gevent",
     "sync": f"{GUNICORN} --timeout 2 --preload --workers 4",
@@ -49,16 +51,23 @@ class Servers:
     def __init__(self, endpoint: str, stack: contextlib.ExitStack) -> None:
         self._endpoint, self._stack = endpoint, stack
         self._ports: dict[str, int] = {}
+        self._processes: dict[str, subprocess.Popen[str]] = {}
         self.client = stack.enter_context(Client(endpoint, timeout=20))
 
-    def port(self, name: str) -> int:
+    def port(self, name: str, site: str) -> int:
         if name not in self._ports:
             listener = self._stack.enter_context(socket.create_server(("127.0.0.1", 0)))
             command = [sys.executable, "-m", *SERVERS[name].format(listener.fileno()).split()]
             options = {"cwd": Path(__file__).parent, "pass_fds": [listener.fileno()], "stdout": subprocess.DEVNULL}
-            self._stack.enter_context(running(command, {**os.environ, "ENDPOINTS": self._endpoint}, **options))
+            environment = {**os.environ, "ENDPOINTS": self._endpoint, "SITE": site}
+            self._processes[name] = self._stack.enter_context(running(command, environment, **options))
             self._ports[name] = listener.getsockname()[1]
         return self._ports[name]
+
+    def stop(self, name: str) -> None:
+        del self._ports[name]
+        self._processes[name].terminate()
+        self._processes[name].wait(20)
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +79,7 @@ def servers() -> Iterator[Servers]:
 class Customer:
     def __init__(self, servers: Servers, site: str) -> None:
         server, self._integration = site.split("/")
-        self._port, self.client, self.key = servers.port(server), servers.client, str(uuid.uuid4())
+        self._port, self.client, self.key = servers.port(server, self._integration), servers.client, str(uuid.uuid4())
         self._sent = 0
 
     def send(self, ending: str, body: bytes = b"", **headers: str) -> http.client.HTTPConnection:
@@ -133,6 +142,18 @@ def test_timeout_in_djangos_middleware_is_not_billed(servers: Servers, is_paced:
     assert customer.ask("times-out-inside", **({"paced": "1"} if is_paced else {})) == (504, b"")
     eventually(lambda: customer.billed() == 0)
     assert customer.used("started") == (not is_paced)
+
+
+@pytest.mark.parametrize("integration", ["asgi", "dependency-in-layer", "django-async"])
+def test_shutdown_refunds_the_requests_that_it_cancels(servers: Servers, integration: str) -> None:
+    served, waiting, gone = (Customer(servers, f"uvicorn-lifespan/{integration}") for _ in range(3))
+    assert served.ask("200") == (200, b"goods")
+    gone.hang_up_in("waits")
+    with contextlib.closing(waiting.send("waits")), contextlib.closing(waiting.send("worker-times-out", order="1")):
+        eventually(lambda: waiting.used("started") == 2)
+        assert waiting.used() == 2
+        servers.stop("uvicorn-lifespan")
+    assert (served.used(), waiting.used(), gone.used()) == (1, 0, 1)
 
 
 def test_timeout_of_a_worker_is_not_billed(servers: Servers) -> None:

@@ -65,7 +65,7 @@ class AlignedCounters(Counters):
             if not (is_deduction and decision.remaining):
                 return max(count.used + amount, window.limit + 1), count
         # Units are given back, or work is done that did not fit. Left uncounted, it could be repeated without end.
-        yield from _explained(connection.adjust(window.policy, name, amount, None, fails_fast=True))
+        yield from _explained(connection.adjust(window.policy, name, amount, None))
         # An adjustment does not know the limit, on which a forfeit's part of the count depends.
         count = yield from self.count(key)
         return count.used, count

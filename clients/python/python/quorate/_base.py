@@ -7,8 +7,9 @@ import weakref
 from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
+from ._bill import refund_unfinished
 from ._errors import InvalidError
-from ._native import Connection, FakeCluster, close_all
+from ._native import Call, Connection, FakeCluster, close_all
 from ._outcomes import Hook, Observer
 from ._run import wait
 from ._types import Fallback, Seconds, listed
@@ -27,12 +28,11 @@ class BaseClient:
         self,
         endpoints: str | Iterable[str] | None = None,
         *,
-        timeout: Seconds = 0.05,
+        timeout: Seconds | None = None,
         connect_timeout: Seconds = 5,
         on_unavailable: Mapping[str, Fallback] | None = None,
         fail_open_until_connected: Iterable[str] = (),
         on_decision: Hook | None = None,
-        lost_policies_as_outage: bool = False,
         remember_denials: Seconds = 1,
         tls_ca: File | None = None,
         tls_cert: File | None = None,
@@ -47,15 +47,14 @@ class BaseClient:
         Args:
             endpoints: Nodes as "host:port,host:port". With "https://", the system's CAs are trusted. The default is
                 QUORATE_ENDPOINTS, or "127.0.0.1:7600".
-            timeout: How long a check waits for its decision before `on_unavailable` applies.
+            timeout: How long a check waits for its decision before `on_unavailable` applies. By default, a check that
+                fails closed waits 3 seconds, which outlasts an election, and any other 50 ms.
             connect_timeout: How much longer the first calls of a process wait for the first connection.
             on_unavailable: The outcome in an outage, by policy. It replaces the policies' own settings.
-            fail_open_until_connected: The policies that fail open while this process has never read the policies, as
-                when it starts in an outage. Afterwards their own settings apply.
+            fail_open_until_connected: The policies that fail open on a machine that has never reached the cluster.
+                Afterwards their own settings apply, which the client keeps in $XDG_CACHE_HOME/quorate.
             on_decision: A function that gets the `Outcome` of each check, reservation and permit, also in middleware.
                 It runs on the caller's thread or event loop, so it must not block. Its exceptions are only logged.
-            lost_policies_as_outage: Whether a policy that a replaced cluster had, or any policy while the cluster has
-                none, counts as an outage, so that `on_unavailable` applies. Other unknown policies stay errors.
             remember_denials: The longest time for which a denial is repeated from memory.
             tls_ca: A PEM file of the CAs to trust. The default is QUORATE_TLS_CA.
             tls_cert: A client certificate. The default is QUORATE_TLS_CERT.
@@ -79,7 +78,6 @@ class BaseClient:
                 "on_unavailable": dict(on_unavailable or {}),
                 "fail_open_until_connected": listed(fail_open_until_connected),
                 "observer": self._observer,
-                "lost_policies_as_outage": bool(lost_policies_as_outage),
                 "remember_denials": remember_denials,
                 "tls_ca": tls_ca,
                 "tls_cert": tls_cert,
@@ -90,7 +88,6 @@ class BaseClient:
                 "fake": _fake,
             }
         )
-        self._timeout = timeout
         self.on_decision = on_decision
         _clients.add(self)
 
@@ -109,14 +106,18 @@ class BaseClient:
     def __repr__(self) -> str:
         return f"<{type(self).__name__}>"
 
+    def _start_closing(self) -> Call[None] | None:
+        refund_unfinished(self._connection)
+        return self._connection.close()
+
     def _close(self) -> None:
-        if call := self._connection.close():
+        if call := self._start_closing():
             wait(call)
 
 
 @atexit.register
 def _close_all() -> None:
-    """Returns the unused parts of leases, settles open reservations, and finishes the calls in the background."""
+    """Refunds unfinished requests, returns unused leases, settles open reservations, and finishes background calls."""
     for client in list(_clients):
         client._close()
     # These are the clients that only a reservation or a correction has kept alive.

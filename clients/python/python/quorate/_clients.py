@@ -77,7 +77,11 @@ class Client(BaseClient):
         return Listing(partial(self._connection.billing().list_credits, policy, below, lots))
 
     def close(self) -> None:
-        """Returns unused leases, settles reservations without a handle, and disconnects, as the program's exit does."""
+        """Disconnects, as the program's exit does.
+
+        First it refunds middleware's unfinished billed requests, returns unused leases, and settles reservations without
+        a handle.
+        """
         self._close()
 
     def __enter__(self) -> "Self":
@@ -145,8 +149,12 @@ class AsyncClient(BaseClient):
         return AsyncListing(partial(self._connection.billing().list_credits, policy, below, lots))
 
     async def close(self) -> None:
-        """Returns unused leases, settles reservations without a handle, and disconnects, as the program's exit does."""
-        if call := self._connection.close():
+        """Disconnects, as the program's exit does.
+
+        First it refunds middleware's unfinished billed requests, returns unused leases, and settles reservations without
+        a handle.
+        """
+        if call := self._start_closing():
             await finish(call)
 
     async def __aenter__(self) -> "Self":

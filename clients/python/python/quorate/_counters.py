@@ -33,21 +33,19 @@ DEFAULT_POLICY = "counters"
 _ATTEMPTS = 5
 _LONGEST_WINDOW_SECONDS = 366 * 86_400
 _MAX_LOG_LIMIT = 100_000
-# How long a failed hit, or a policy's refusal of limits, affects later hits.
+# How long a policy's refusal of limits affects later hits.
 _PROBE_INTERVAL_SECONDS = 10
 
 
 class Counters:
-    def __init__(self, client: BaseClient, policy: str, prefix: str, hit_timeout: float | None = None) -> None:
-        """`hit_timeout` replaces the client's timeout for the hits of fixed windows."""
+    def __init__(self, client: BaseClient, policy: str, prefix: str) -> None:
         self.client, self._policy, self._prefix = client, policy, prefix
         self._log_policy, self._uses_logs = f"{policy}-moving", False
         # The cluster's clock minus this machine's, as last seen.
         self._offset = 0.0
         self._warnings = Warnings()
-        self._hit_timeout = hit_timeout
-        # Both are times of `time.monotonic`.
-        self._suspects_outage_until = self._refuses_limits_until = -math.inf
+        # A time of `time.monotonic`.
+        self._refuses_limits_until = -math.inf
 
     def logged(self, hit: Steps[T]) -> Steps[T]:
         """Warns if `hit` fails, because the libraries can swallow the error without a trace."""
@@ -83,22 +81,11 @@ class Counters:
     def _peek(self, key: str, limit: int | None = None) -> Steps[Decision]:
         return self._send(self._read(key, limit))
 
-    def _check(self, spec: LimitSpec, timeout: float | None = None) -> Steps[Decision]:
-        return self._send(self.client._connection.check((spec,), timeout=timeout, on_unavailable="fail_closed"))
+    def _check(self, spec: LimitSpec) -> Steps[Decision]:
+        return self._send(self.client._connection.check((spec,), on_unavailable="fail_closed"))
 
     def _adjust(self, key: str, amount: int, expiry: int) -> Steps[Adjusted]:
-        return self._send(self.client._connection.adjust(self._policy, key, amount, expiry, fails_fast=True))
-
-    def _hit(self, key: str, limit: int, expiry: int, amount: int) -> Steps[Decision]:
-        spec = LimitSpec(self._policy, key, amount, min(limit, MAX_LIMIT), expiry)
-        try:
-            if self._hit_timeout and time.monotonic() < self._suspects_outage_until:
-                # A check with a longer timeout than its client's ignores the circuit breaker. This call obeys it.
-                yield from self._adjust(key, 0, expiry)
-            return (yield from self._check(spec, self._hit_timeout))
-        except UnavailableError:
-            self._suspects_outage_until = time.monotonic() + _PROBE_INTERVAL_SECONDS
-            raise
+        return self._send(self.client._connection.adjust(self._policy, key, amount, expiry))
 
     def _add_unchecked(self, key: str, limit: int, expiry: int, amount: int) -> Steps[tuple[int, Count]]:
         adjusted = yield from self._adjust(key, amount, expiry)
@@ -111,7 +98,7 @@ class Counters:
         if amount < 0 or time.monotonic() < self._refuses_limits_until:
             return (yield from self._add_unchecked(name, limit, expiry, amount))
         try:
-            decision = yield from self._hit(name, limit, expiry, amount)
+            decision = yield from self._check(LimitSpec(self._policy, name, amount, min(limit, MAX_LIMIT), expiry))
         except (InvalidError, CostAboveMaxError) as error:
             # A policy of the user's own may lack `caller_limit`, or have a `max_cost`. Bad arguments fail again.
             result = yield from self._add_unchecked(name, limit, expiry, amount)

@@ -16,7 +16,7 @@ from ._hooks import watch_django
 from ._late_keys import Context
 from ._run import finish_steps, wait_for_steps
 from ._streams import watched
-from ._unchecked import is_preflight
+from ._unhandled import is_unsupported_options
 
 _BUILT_IN_OPTIONS = ("django.views.generic.base.View.options", "rest_framework.views.APIView.options")
 
@@ -33,9 +33,9 @@ def django_origin(request: HttpRequest) -> Origin:
     return peer, forwarded, real_peer
 
 
-def is_free_preflight(request: HttpRequest, view: object) -> bool:
-    """Returns whether the request is a CORS preflight that a view, or its class, leaves to the framework."""
-    if not is_preflight(request.META):
+def framework_answers(request: HttpRequest, view: object) -> bool:
+    """Returns whether the request is `OPTIONS`, and a view or its class leaves that to the framework."""
+    if request.method != "OPTIONS":
         return False
     handler = getattr(view, "options", None)
     return f"{getattr(handler, '__module__', '')}.{getattr(handler, '__qualname__', '')}" in _BUILT_IN_OPTIONS
@@ -66,6 +66,8 @@ async def _watched_async(chunks: AsyncIterable[bytes], bill: Bill) -> AsyncItera
 
 def report_response(request: HttpRequest, response: HttpResponseBase, bill: Bill) -> None:
     """Reports the status, and watches a stream unless an exchange does."""
+    if is_unsupported_options(request.META, response.status_code):
+        wait_for_steps(bill.waive(response.status_code))
     wait_for_steps(bill.respond(response.status_code))
     if not (bill.is_open and isinstance(response, StreamingHttpResponse)) or EXCHANGE in context_of(request):
         return

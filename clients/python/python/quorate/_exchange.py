@@ -5,11 +5,14 @@ further in makes up an `http.disconnect` after its own timeout. It also ends the
 """
 
 import asyncio
+import threading
+import time
 from collections import deque
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any, TypeAlias
 
 from ._bill import FAILED, Bill
+from ._caching import uncached
 from ._run import Steps, finish_steps
 
 Scope: TypeAlias = MutableMapping[str, Any]
@@ -31,6 +34,22 @@ _MAX_EARLY_MESSAGES = 16
 _MAX_EARLY_BYTES = 65_536
 # The turns of the event loop within which a server delivers a message that it already has.
 _POLL_TURNS = 2
+# How long a shutdown waits for the refunds of the requests that it has canceled, and how often it looks at them.
+_SHUTDOWN_TIMEOUT_SECONDS = 5
+_SHUTDOWN_INTERVAL_SECONDS = 0.01
+
+# The outermost exchanges that are running, and the thread of each.
+_running: dict["Exchange", int] = {}
+
+
+def encoded(headers: Iterable[tuple[str, str]]) -> list[tuple[bytes, bytes]]:
+    """Returns headers as ASGI has them."""
+    return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers]
+
+
+def decoded(message: Message) -> list[tuple[str, str]]:
+    """Returns the headers of a response's first message."""
+    return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message.get("headers") or ()]
 
 
 class _Inbox:
@@ -109,6 +128,8 @@ class Exchange:
         self.bills: list[Bill] = []
         # Whether the customer has got an error, so that a handler which starts now can serve nobody.
         self.has_failed = False
+        # Whether a limiter has answered in place of the application.
+        self.is_rejected = False
         self._is_whole = False
         self._start: Message | None = None
         outer: Exchange | None = scope.get(EXCHANGE)
@@ -163,6 +184,16 @@ class Exchange:
         finally:
             await _finish_all([bill.fail(error) for bill in bills])
 
+    async def cancel(self) -> None:
+        """Reports to all bills that the server has ended the request."""
+        bills = [bill for bill in self.bills if bill.is_free_if_canceled()]
+        if not bills:
+            return
+        try:
+            await self.poll()
+        finally:
+            await _finish_all([bill.cancel() for bill in bills])
+
     async def send(self, message: Message) -> None:
         kind = message["type"]
         if self._start is None and (status := message.get("status") or HANDSHAKE_STATUSES.get(kind)):
@@ -170,6 +201,8 @@ class Exchange:
             self._start = message = (
                 {**message, "headers": list(message["headers"])} if message.get("headers") else message
             )
+            if self.is_rejected and "status" in message:
+                message = {**message, "headers": encoded(uncached(decoded(message)))}
             await self._respond(status)
             if kind in HANDSHAKE_STATUSES or status in (204, 304) or self._scope.get("method") == "HEAD":
                 _keep(self.bills)
@@ -189,11 +222,14 @@ class Exchange:
 
     async def run(self, work: Awaitable[None]) -> None:
         """Awaits `work`, and ends the bills that are then still open."""
+        if self._is_outermost:
+            _running[self] = threading.get_ident()
         try:
             await work
         except BaseException as error:
             self.has_failed = True
-            await self.fail(self.bills, error)
+            is_canceled = self._is_outermost and isinstance(error, asyncio.CancelledError)
+            await (self.cancel() if is_canceled else self.fail(self.bills, error))
             raise
         else:
             if self.bills and not self._is_whole:
@@ -201,6 +237,7 @@ class Exchange:
         finally:
             _keep(self.bills)
             if self._is_outermost:
+                del _running[self]
                 self._inbox.close()
 
 
@@ -222,9 +259,35 @@ async def _finish_all(endings: list[Steps[None]]) -> None:
             await _finish_all(endings[1:])
 
 
+async def _cancel_running() -> None:
+    """Refunds the requests that have outlasted a server's grace period. uvicorn exits without waiting for them."""
+    thread = threading.get_ident()
+    exchanges = [one for one, its_thread in _running.copy().items() if its_thread == thread and one.bills]
+    if not exchanges:
+        return
+    bills = [bill for one in exchanges for bill in one.bills]
+    deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_SECONDS
+    await asyncio.wait([asyncio.create_task(one.cancel()) for one in exchanges], timeout=_SHUTDOWN_TIMEOUT_SECONDS)
+    # The tasks of canceled requests wait for the refunds that they have started.
+    while any(bill.is_refunding for bill in bills) and time.monotonic() < deadline:
+        await asyncio.sleep(_SHUTDOWN_INTERVAL_SECONDS)
+
+
+def watching_shutdown(receive: Receive) -> Receive:
+    """Returns a lifespan's `receive` that ends the bills of running requests before it reports a shutdown."""
+
+    async def receive_and_cancel() -> Message:
+        message = await receive()
+        if message["type"] == "lifespan.shutdown":
+            await _cancel_running()
+        return message
+
+    return receive_and_cancel
+
+
 async def watch(app: App, scope: Scope, receive: Receive, send: Send) -> None:
     """Runs `app` within an `Exchange`."""
     if scope["type"] not in ("http", "websocket"):
-        return await app(scope, receive, send)
+        return await app(scope, watching_shutdown(receive), send)
     exchange = Exchange(scope, receive, send)
     await exchange.run(app(scope, exchange.receive, exchange.send))

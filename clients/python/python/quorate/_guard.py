@@ -21,6 +21,7 @@ from ._run import Steps, call_function, finish_steps
 from ._streams import hang_up_probe
 from ._types import Key, Limit, Seconds, is_duration, listed, spec_of
 from ._unchecked import MARK, Mark, cors_headers, is_preflight, is_replaceable, mark_exempt, mark_rejected
+from ._unhandled import is_unhandled
 
 Request = TypeVar("Request")
 T = TypeVar("T")
@@ -93,11 +94,6 @@ def combined(headers: Headers) -> dict[str, str]:
     for name, value in headers:
         joined[name] = f"{joined[name]}, {value}" if name in joined else value
     return joined
-
-
-def encoded(headers: Iterable[tuple[str, str]]) -> list[tuple[bytes, bytes]]:
-    """Returns headers as ASGI has them."""
-    return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers]
 
 
 def can_respond(scope: Mapping[str, Any]) -> bool:
@@ -190,9 +186,7 @@ class Guard(Generic[Request]):
         self._timeout = timeout
         self._request_id, self._refund_on, self._skip, self._all = request_id, refund_on, skip, limits
         self._refunds_by_status = refund_on != ()
-        # Whether a request may get a `Bill`. If not, nothing has to watch how it ends.
-        self.may_refund = self._refunds_by_status or request_id is not None
-        self._client, self._policy, self._cost = client, policy, cost
+        self._client, self._connection, self._policy, self._cost = client, client._connection, policy, cost
         self._fixed_policy = policy if limits is None and isinstance(policy, str) else None
         # Django's middleware and a throttle may share a function, and then count as one limiter.
         self._identity = (id(client), limits if isinstance(limits, Hashable) else id(limits))
@@ -273,10 +267,51 @@ class Guard(Generic[Request]):
             raise InvalidError(f"the function `request_id` must return a str, an int, a UUID or None, not {value!r}")
         return sent_id(str(value))
 
-    def admit(self, request: Request, context: Context, has_run: bool = False) -> Steps[Admitted | Rejected | None]:
+    def _decide(self, limits: list[Limit], request_id: str | None) -> Steps[tuple[Decision, Permit]]:
+        result: tuple[Decision, Permit] = yield self._connection.admit(
+            list(map(spec_of, limits)), request_id, self._timeout
+        )
+        return result
+
+    def _unbilled(self, limits: list[Limit]) -> list[Limit]:
+        return [one for one in limits if not self._connection.is_billed(one.policy)]
+
+    def _decide_unbilled(self, limits: list[Limit]) -> Steps[tuple[Decision, Permit] | None]:
+        """Checks the limits that are not billed. Returns None if there are none."""
+        while limits := self._unbilled(limits):
+            decision, permit = yield from self._decide(limits, None)
+            # The client may have learned only during the check that a limit is billed.
+            if self._unbilled(limits) == limits:
+                return decision, permit
+            permit.discard()
+            if decision.allowed:
+                yield self._connection.refund(decision, None)
+        return None
+
+    def _bill(self, decision: Decision, limits: list[Limit], has_id: bool, context: Context) -> Bill | None:
+        """Returns the bill of a grant, or None if no ending of the request is free."""
+        unbilled = self._unbilled(limits)
+        is_billed = len(unbilled) < len(limits)
+        if not (is_billed or has_id or self._refunds_by_status):
+            return None
+        return Bill(
+            self._connection,
+            decision,
+            is_billed=is_billed,
+            unbilled=list(map(spec_of, unbilled)),
+            has_id=has_id,
+            refund_on=self._refund_on,
+            has_left=context[EXCHANGE].has_left if EXCHANGE in context else hang_up_probe(context),
+            warn=self._warn,
+        )
+
+    def admit(
+        self, request: Request, context: Context, *, has_run: bool = False, is_unhandled: bool = False
+    ) -> Steps[Admitted | Rejected | None]:
         """Checks the request's limits, and serves a leaky bucket's delay. Returns None if there is none to check.
 
-        Unless its handler `has_run`, a request that can no longer be served is given up.
+        Unless its handler `has_run`, a request that can no longer be served is given up. If it `is_unhandled`, as
+        `OPTIONS` or a redirect that the framework answers, its billed limits and its ID are left out.
         """
         # If a function raises, as authentication may, the request is still unchecked.
         limits = yield from self._limits(request, context)
@@ -288,10 +323,11 @@ class Guard(Generic[Request]):
             return limits
         if not limits:
             return None
+        request_id = None
         try:
-            request_id = (yield from self._id(self._request_id, request)) if self._request_id else None
-            specs = list(map(spec_of, limits))
-            decision, permit = yield self._client._connection.admit(specs, request_id, self._timeout)
+            if self._request_id and not is_unhandled:
+                request_id = yield from self._id(self._request_id, request)
+            result = yield from self._decide_unbilled(limits) if is_unhandled else self._decide(limits, request_id)
         except Error as error:
             if error._failure is None:
                 raise
@@ -302,17 +338,19 @@ class Guard(Generic[Request]):
                 self._warn("cannot check the policy %s: %s", " and ".join(policies), error)
             mark_rejected(context)
             return Rejected(*self._responder.failed(policies, error._failure))
+        if result is None:
+            mark_exempt(context)
+            return None
+        decision, permit = result
         if not decision.allowed:
             mark_rejected(context, decision)
             # A review would take the limits that were not granted for ones that were left out.
             context.pop(REVIEWS, None)
             return Rejected(*self._responder.denied(decision))
-        bill = None
-        if request_id is not None or self._refunds_by_status:
+        bill = self._bill(decision, self._unbilled(limits) if is_unhandled else limits, request_id is not None, context)
+        if bill is not None:
             exchange: Exchange | None = context.get(EXCHANGE)
-            has_left = hang_up_probe(context) if exchange is None else exchange.has_left
-            bill = Bill(self._client, decision, request_id is not None, self._refund_on, has_left, self._warn)
-            if not has_run and ((bill.has_id and has_left()) or (exchange is not None and exchange.has_failed)):
+            if not has_run and ((bill.has_id and bill.has_left()) or (exchange is not None and exchange.has_failed)):
                 return (yield from _abandon(bill, permit, context))
             (context.setdefault(BILLS, []) if exchange is None else exchange.bills).append(bill)
         if MARK in context:
@@ -363,7 +401,9 @@ class Guard(Generic[Request]):
                     " and ".join(mark.granted),
                 )
             return headers
-        verdict = yield from self.admit(request, context, has_run=True)
+        verdict = yield from self.admit(
+            request, context, has_run=True, is_unhandled=is_unhandled(context, status, headers)
+        )
         if verdict is None:
             return headers
         is_kept = isinstance(verdict, Rejected) and not is_replaceable(context, status)

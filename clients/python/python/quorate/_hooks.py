@@ -1,14 +1,14 @@
 """Puts an `Exchange` around the applications of Starlette and of Django's ASGI handler.
 
 These frameworks show a dependency or a middleware neither the response that leaves nor a disconnect, and have no hook
-for that. So a limiter with `refund_on` or `request_id` wraps one of their methods, once for the process.
+for that. So a limiter wraps their methods, once for the process.
 """
 
 import functools
 import importlib
 from typing import Any
 
-from ._exchange import Receive, Scope, Send, watch
+from ._exchange import Receive, Scope, Send, watch, watching_shutdown
 
 
 @functools.cache
@@ -45,4 +45,20 @@ def watch_django() -> None:
     async def handle_watched(self: Any, scope: Scope, receive: Receive, send: Send) -> None:
         await watch(functools.partial(handle, self), scope, receive, send)
 
-    handler.handle = handle_watched
+    call = handler.__call__
+
+    @functools.wraps(call)
+    async def call_with_lifespan(self: Any, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan":
+            await _answer_lifespan(watching_shutdown(receive), send)
+        else:
+            await call(self, scope, receive, send)
+
+    handler.handle, handler.__call__ = handle_watched, call_with_lifespan
+
+
+async def _answer_lifespan(receive: Receive, send: Send) -> None:
+    """Django refuses the lifespan protocol, without which a server leaves no time for refunds before it exits."""
+    for _ in "startup", "shutdown":
+        message = await receive()
+        await send({"type": f"{message['type']}.complete"})

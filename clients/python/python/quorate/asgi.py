@@ -8,7 +8,7 @@ from . import _exchange
 from ._addresses import address_key, asgi_origin
 from ._api_keys import asgi_api_key
 from ._clients import AsyncClient, Client
-from ._exchange import HANDSHAKE_STATUSES, Exchange
+from ._exchange import EXCHANGE, HANDSHAKE_STATUSES, Exchange, decoded, encoded, watching_shutdown
 from ._guard import (
     DECISION,
     TRY_AGAIN_LATER,
@@ -16,11 +16,9 @@ from ._guard import (
     AsyncAlso,
     Callback,
     Guard,
-    Headers,
     Limits,
     Rejected,
     can_respond,
-    encoded,
     unless_left,
 )
 from ._hooks import watch_starlette
@@ -28,6 +26,7 @@ from ._late_keys import REVIEWS, review
 from ._run import finish_steps
 from ._types import Key, Seconds
 from ._unchecked import MARK, Mark
+from ._unhandled import is_unhandled
 
 __all__ = ["RateLimitMiddleware", "api_key", "client_address"]
 
@@ -40,13 +39,10 @@ Send: TypeAlias = _exchange.Send
 _MAX_DROPPED_MESSAGES = 16
 
 
-def _decoded(message: Message) -> Headers:
-    return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message.get("headers") or ()]
-
-
 async def _reject(scope: Scope, send: Send, rejected: Rejected) -> None:
     if not can_respond(scope):
         return await send({"type": "websocket.close", "code": TRY_AGAIN_LATER})
+    scope[EXCHANGE].is_rejected = True
     prefix = "" if scope["type"] == "http" else "websocket."
     headers = encoded([*rejected.headers, ("content-length", str(len(rejected.body)))])
     await send({"type": f"{prefix}http.response.start", "status": rejected.status, "headers": headers})
@@ -57,14 +53,17 @@ def _with_limits(start: Message, verdict: Admitted) -> list[tuple[bytes, bytes]]
     headers = list(start.get("headers") or ())
     for name, _ in headers:
         if b"ratelimit" in name.lower():
-            return encoded(verdict.all_headers(start["status"], _decoded({"headers": headers})))
+            return encoded(verdict.all_headers(start["status"], decoded({"headers": headers})))
     return headers + encoded(verdict.responder.headers(verdict.decision, start["status"], []))
 
 
-def _adding_headers(send: Send, verdict: Admitted) -> Send:
+def _adding_headers(scope: Scope, send: Send, verdict: Admitted) -> Send:
     async def send_with_headers(message: Message) -> None:
         if message["type"] == "http.response.start":
             message = {**message, "headers": _with_limits(message, verdict)}
+            bill = verdict.bill
+            if bill is not None and bill.is_billed and is_unhandled(scope, message["status"], decoded(message)):
+                await finish_steps(bill.waive(message["status"]))
         await send(message)
 
     return send_with_headers
@@ -91,7 +90,8 @@ class RateLimitMiddleware:
     """Checks a limit before each request or WebSocket handshake, and answers denials with 429.
 
     The application finds the decision in `scope["quorate.decision"]`. A concurrency limit is held until it returns.
-    Each function of the scope may be asynchronous.
+    Each function of the scope may be asynchronous. A policy that records usage or spends credits does not count a
+    request that a shutdown cancels, nor `OPTIONS` or a redirect for which no handler has run.
 
     Args:
         app: The application.
@@ -117,7 +117,7 @@ class RateLimitMiddleware:
             fails before its first chunk count as 500, and a refused WebSocket handshake as 403. Nothing is refunded
             after the first chunk, or if the customer has hung up after the application started.
         timeout: How long a request waits for its decision, until the circuit breaker opens. The default is the client's
-            timeout, but a request that has an ID and fails closed waits at least 5 seconds, whatever the breaker does.
+            timeout, but a request that has an ID and fails closed waits at least 3 seconds.
         trusted_proxies: The networks whose X-Forwarded-For the default key believes, and "unix" for a Unix socket.
         headers: The kinds of rate limit headers: "x-ratelimit", "x-ratelimit-epoch", "draft6", or "draft8" to
             "draft10".
@@ -157,25 +157,21 @@ class RateLimitMiddleware:
             trusted_proxies=trusted_proxies,
             headers=headers,
         )
-        if self._guard.may_refund and "starlette.applications" in sys.modules:
+        if "starlette.applications" in sys.modules:
             watch_starlette()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):
-            return await self._app(scope, receive, send)
-        exchange = None
-        if self._guard.may_refund:
-            exchange = Exchange(scope, receive, send)
-            receive, send = exchange.receive, exchange.send
+            return await self._app(scope, watching_shutdown(receive), send)
+        exchange = Exchange(scope, receive, send)
         if self._if_unchecked:
-            work = self._check_afterwards(scope, receive, send)
+            await exchange.run(self._check_afterwards(scope, exchange.receive, exchange.send))
         else:
-            work = self._check_first(scope, receive, send, exchange)
-        await (work if exchange is None else exchange.run(work))
+            await exchange.run(self._check_first(scope, exchange.receive, exchange.send, exchange))
 
-    async def _check_first(self, scope: Scope, receive: Receive, send: Send, exchange: Exchange | None) -> None:
+    async def _check_first(self, scope: Scope, receive: Receive, send: Send, exchange: Exchange) -> None:
         verdict = await finish_steps(self._guard.admit(scope, scope))
-        if exchange is not None and isinstance(verdict, Admitted) and verdict.bill is not None:
+        if isinstance(verdict, Admitted) and verdict.bill is not None:
             exchange.follow(verdict.bill)
             verdict = await unless_left(verdict, scope)
         if verdict is None:
@@ -185,7 +181,7 @@ class RateLimitMiddleware:
         else:
             scope[DECISION] = verdict.decision
             try:
-                await self._app(scope, receive, _adding_headers(send, verdict))
+                await self._app(scope, receive, _adding_headers(scope, send, verdict))
             finally:
                 verdict.permit.discard()
         if REVIEWS in scope:
@@ -207,7 +203,7 @@ class RateLimitMiddleware:
             has_responded = has_responded or status is not None
             if status is None or self._guard.lets_response_pass(mark):
                 return await send(message)
-            check = self._guard.check_response(scope, scope, status, _decoded(message), scope.get("endpoint"))
+            check = self._guard.check_response(scope, scope, status, decoded(message), scope.get("endpoint"))
             result = await finish_steps(check)
             if isinstance(result, Rejected):
                 is_replaced = True

@@ -13,13 +13,13 @@ from ._addresses import address_key
 from ._api_keys import wsgi_api_key
 from ._bill import Bill
 from ._clients import Client
-from ._django import context_of, django_origin, is_free_preflight, report_response, response_of, watch_endings
+from ._django import context_of, django_origin, framework_answers, report_response, response_of, watch_endings
 from ._exchange import EXCHANGE
 from ._guard import DECISION, Admitted, Also, Guard, Headers, Limits, Rejected, combined
 from ._late_keys import REVIEWS, review
 from ._run import wait_for_steps
 from ._types import Key, Seconds
-from ._unchecked import MARK, Mark
+from ._unchecked import MARK, Mark, is_preflight
 
 __all__ = ["api_key", "client_address", "middleware"]
 
@@ -83,14 +83,18 @@ class _BeforeView(MiddlewareMixin):
     def process_view(self, request: HttpRequest, view: object, *_: object) -> HttpResponseBase | None:
         # A function would do its work for any method, whereas a class may leave OPTIONS to the framework.
         view_class = getattr(view, "view_class", None) or getattr(view, "cls", None)
-        if is_free_preflight(request, view_class) and "options" not in getattr(view, "actions", ()):
+        is_unhandled = framework_answers(request, view_class) and "options" not in getattr(view, "actions", ())
+        if is_unhandled and is_preflight(request.META):
             return None
         if self._limits is not None and _is_throttled_by(view, self._limits):
             return None
-        verdict = wait_for_steps(self._guard.admit(request, context_of(request)))
+        verdict = wait_for_steps(self._guard.admit(request, context_of(request), is_unhandled=is_unhandled))
         if isinstance(verdict, Admitted):
             request.META[DECISION] = verdict.decision
             vars(request).setdefault("_quorate_admitted", {})[self] = verdict
+        # Under ASGI, this thread goes on after the request was canceled, but the view will not run.
+        if vars(request).get("_quorate_interrupted") and (bill := self._take_bill(request)):
+            wait_for_steps(bill.give_up())
         return response_of(request, verdict) if isinstance(verdict, Rejected) else None
 
     def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
@@ -111,17 +115,6 @@ class _BeforeView(MiddlewareMixin):
         _set_headers(response, verdict.rate_limit_headers(response.status_code, response.items()))
         return response
 
-
-class _Refunding(_BeforeView):
-    """Also reports the exceptions for which Django makes no response, such as that of a timeout."""
-
-    def process_view(self, request: HttpRequest, view: object, *_: object) -> HttpResponseBase | None:
-        rejection = super().process_view(request, view)
-        # Under ASGI, this thread goes on after the request was canceled, but the view will not run.
-        if vars(request).get("_quorate_interrupted") and (bill := self._take_bill(request)):
-            wait_for_steps(bill.give_up())
-        return rejection
-
     def _take_bill(self, request: HttpRequest) -> Bill | None:
         verdict: Admitted | None = vars(request).get("_quorate_admitted", {}).pop(self, None)
         if verdict is None:
@@ -130,6 +123,7 @@ class _Refunding(_BeforeView):
         return verdict.bill
 
     def __call__(self, request: HttpRequest) -> Any:
+        """Also reports the exceptions for which Django makes no response, such as that of a timeout."""
         try:
             return super().__call__(request)
         except BaseException as error:
@@ -213,8 +207,6 @@ def middleware(
         headers=headers,
         has_user_in_context=False,
     )
-    base: type[MiddlewareMixin] = _IfUnchecked if if_unchecked else _BeforeView
-    if guard.may_refund and not if_unchecked:
-        base = _Refunding
-        watch_endings()
+    base = _IfUnchecked if if_unchecked else _BeforeView
+    watch_endings()
     return type("RateLimitMiddleware", (base,), {"_guard": guard, "_limits": staticmethod(limits) if limits else None})

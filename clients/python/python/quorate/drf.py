@@ -17,7 +17,7 @@ from ._clients import Client
 from ._django import (
     context_of,
     django_origin,
-    is_free_preflight,
+    framework_answers,
     keep_uncached,
     report_response,
     response_of,
@@ -26,6 +26,7 @@ from ._django import (
 from ._guard import DECISION, Admitted, Also, Guard, Limits, Rejected, combined
 from ._run import wait_for_steps
 from ._types import Key, Seconds
+from ._unchecked import is_preflight
 
 # The views read DEFAULT_THROTTLE_CLASSES when they are imported, which imports this module.
 if TYPE_CHECKING:
@@ -157,8 +158,7 @@ def throttle(
         headers=headers,
         falls_back_to_address=not require_key,
     )
-    if guard.may_refund:
-        watch_endings()
+    watch_endings()
 
     class QuorateThrottle(BaseThrottle):
         _wait: float | None = None
@@ -169,9 +169,10 @@ def throttle(
             # DRF asks every throttle, but a rejected request must not be charged by the later ones.
             if getattr(view, "_quorate_rejected", False):
                 return True
-            if limits is not None and is_free_preflight(request, view):
+            is_unhandled = framework_answers(request, view)
+            if limits is not None and is_unhandled and is_preflight(request.META):
                 return True
-            verdict = wait_for_steps(guard.admit(request, context_of(request)))
+            verdict = wait_for_steps(guard.admit(request, context_of(request), is_unhandled=is_unhandled))
             if verdict is not None:
                 _amend_response(view, verdict)
             if isinstance(verdict, Admitted):

@@ -17,7 +17,7 @@ from ._addresses import asgi_origin
 from ._bill import FAILED, Bill
 from ._clients import AsyncClient, Client
 from ._errors import UnsupportedError
-from ._exchange import EXCHANGE
+from ._exchange import EXCHANGE, encoded
 from ._guard import (
     TRY_AGAIN_LATER,
     Admitted,
@@ -28,7 +28,6 @@ from ._guard import (
     Rejected,
     can_respond,
     combined,
-    encoded,
     unless_left,
 )
 from ._hooks import watch_starlette
@@ -174,15 +173,14 @@ class RateLimit:
             trusted_proxies=trusted_proxies,
             headers=headers,
         )
-        if self._guard.may_refund:
-            watch_starlette()
+        watch_starlette()
         self._has_limits = limits is not None
         if limits is not None:
             self.__signature__ = _signature(limits)
 
     async def __call__(self, request: HTTPConnection, response: Response) -> AsyncIterator[Decision | None]:
         verdict = await finish_steps(self._guard.admit(cast("Request", request), request.scope))
-        if self._guard.may_refund and isinstance(verdict, Admitted):
+        if isinstance(verdict, Admitted):
             verdict = await unless_left(verdict, request.scope)
         if verdict is None:
             yield request.scope.get(_DECISIONS, {}).get(self)
@@ -192,6 +190,8 @@ class RateLimit:
             # Starlette keeps its handlers in the scope. Adding one there saves every application a line of set-up.
             by_class, _ = request.scope.get("starlette.exception_handlers", ({}, {}))
             by_class.setdefault(_Rejection, _respond)
+            if exchange := request.scope.get(EXCHANGE):
+                exchange.is_rejected = True
             raise _Rejection(verdict)
         else:
             if response.raw_headers:
@@ -212,5 +212,7 @@ class RateLimit:
                 raise
             finally:
                 verdict.permit.discard()
+                if verdict.bill is not None and EXCHANGE not in request.scope:
+                    verdict.bill.keep()
         if REVIEWS in request.scope:
             await finish_steps(review(request.scope))

@@ -22,6 +22,7 @@ from ._run import wait_for_steps
 from ._streams import is_file, watched
 from ._types import Key, Seconds
 from ._unchecked import MARK, is_preflight, mark_exempt
+from ._unhandled import flask_answers
 
 __all__ = ["RateLimit", "api_key", "client_address"]
 
@@ -125,10 +126,9 @@ class RateLimit:
         flask.got_request_exception.connect(_end_failed_request)
         flask.request_started.connect(_restore_decorators)
         flask.request_finished.connect(_keep_rejection_uncached)
-        if self._guard.may_refund:
-            flask.request_finished.connect(_report_response)
-            # Flask sends no other signal for a `BaseException`, such as that of a worker's timeout.
-            flask.request_tearing_down.connect(_end_failed_request)
+        flask.request_finished.connect(_report_response)
+        # Flask sends no other signal for a `BaseException`, such as that of a worker's timeout.
+        flask.request_tearing_down.connect(_end_failed_request)
 
     def init_app(self, app: Flask) -> None:
         """Checks every request of `app`, except those for static files."""
@@ -180,7 +180,9 @@ class RateLimit:
         verdicts = environ.setdefault(_VERDICTS, {})
         if self in verdicts:
             return None
-        verdict = verdicts[self] = wait_for_steps(self._guard.admit(request, environ))
+        verdict = verdicts[self] = wait_for_steps(
+            self._guard.admit(request, environ, is_unhandled=flask_answers(request))
+        )
         if isinstance(verdict, Rejected):
             return flask.current_app.response_class(verdict.body, verdict.status, verdict.headers)
         if verdict is not None:

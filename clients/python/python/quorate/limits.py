@@ -8,7 +8,6 @@ The option `aligned` also needs one for each window, such as `counters-1m`.
 
 import time
 from collections.abc import Callable, Iterable
-from datetime import timedelta
 from typing import Any, NoReturn, cast
 from urllib.parse import parse_qsl
 
@@ -18,7 +17,6 @@ from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Sto
 from limits.storage.base import TimestampedSlidingWindow
 
 from ._aligned import AlignedCounters
-from ._base import BaseClient
 from ._clients import Client
 from ._counters import DEFAULT_POLICY, Counters
 from ._counts import Count, rate_of
@@ -29,8 +27,6 @@ from ._run import finish_steps, wait_for_steps
 __all__ = ["AsyncQuorateStorage", "QuorateStorage"]
 
 _SCHEMES = ["quorate", "quorates"]
-# A call waits out the election of a new leader, as it would wait for a failover of Redis.
-_TIMEOUT_SECONDS = 3
 _TRACE_OF_A_UNIT = 1e-9
 
 
@@ -76,13 +72,6 @@ def _endpoints(hosts: str, scheme: str) -> list[str]:
     return [host if host.isdigit() else scheme + host for host in map(str.strip, hosts.rstrip("/").split(",")) if host]
 
 
-def _hit_timeout(client: object) -> float | None:
-    """Returns a timeout with which a fixed window's hit waits out an election, unless the client's own does."""
-    timeout = client._timeout if isinstance(client, BaseClient) else _TIMEOUT_SECONDS
-    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-    return _TIMEOUT_SECONDS if seconds < _TIMEOUT_SECONDS else None
-
-
 def _configure(uri: str | None, options: dict[str, Any]) -> Counters:
     scheme, _, rest = (uri or "").partition("://")
     hosts, _, query = rest.partition("?")
@@ -94,7 +83,7 @@ def _configure(uri: str | None, options: dict[str, Any]) -> Counters:
         raise ConfigurationError(f"the Quorate storage has no option {min(unknown)!r}; it has {', '.join(_OPTIONS)}")
     try:
         read = {name: _OPTIONS[name](text) for name, text in given.items()}
-        options = {"timeout": _TIMEOUT_SECONDS, **read, **options}
+        options = {**read, **options}
         policy, prefix = options.pop("policy", DEFAULT_POLICY), options.pop("key_prefix", "")
         kind = AlignedCounters if _boolean(str(options.pop("aligned", False))) else Counters
         endpoints = _endpoints(hosts, "https://" if scheme.endswith("quorates") else "") or None
@@ -102,7 +91,7 @@ def _configure(uri: str | None, options: dict[str, Any]) -> Counters:
         client = options.pop("client", None) or Client(endpoints, remember_denials=0, **options)
     except ValueError as error:
         raise ConfigurationError(f"the Quorate storage cannot be configured: {error}") from error
-    return kind(client, policy, prefix, _hit_timeout(client))
+    return kind(client, policy, prefix)
 
 
 def _no_reset() -> NoReturn:

@@ -17,6 +17,7 @@ from ._run import wait_for_steps
 from ._streams import failing, is_file
 from ._types import Key, Seconds
 from ._unchecked import MARK, Mark
+from ._unhandled import is_unhandled
 
 __all__ = ["RateLimitMiddleware", "api_key", "client_address"]
 
@@ -66,15 +67,15 @@ def _as_sized_as(original: Iterable[bytes], wrapper: Iterable[bytes]) -> Iterabl
 class _BilledResponse:
     """The response to a request that has a bill. An application may replace its status until the first chunk."""
 
-    def __init__(self, bill: Bill, start_response: StartResponse) -> None:
-        self._bill, self._start_response = bill, start_response
+    def __init__(self, bill: Bill, environ: Environ, start_response: StartResponse) -> None:
+        self._bill, self._environ, self._start_response = bill, environ, start_response
         self._status: int | None = None
         self._body: Iterable[bytes] = ()
 
-    def run(self, app: Callable[[Environ, StartResponse], Iterable[bytes]], environ: Environ) -> Iterable[bytes]:
+    def run(self, app: Callable[[Environ, StartResponse], Iterable[bytes]]) -> Iterable[bytes]:
         with failing(self._bill):
-            self._body = app(environ, self._start)
-        if isinstance(self._body, list | tuple) or is_file(self._body, environ):
+            self._body = app(self._environ, self._start)
+        if isinstance(self._body, list | tuple) or is_file(self._body, self._environ):
             self._end()
         elif self._status is not None:
             wait_for_steps(self._bill.respond(self._status))
@@ -88,6 +89,8 @@ class _BilledResponse:
     def _start(self, status: str, headers: Headers, *exception: object) -> Callable[[bytes], object]:
         write = self._start_response(status, headers, *exception)
         self._status = int(status[:3])
+        if self._bill.is_billed and is_unhandled(self._environ, self._status, headers):
+            wait_for_steps(self._bill.waive(self._status))
 
         def write_chunk(chunk: bytes) -> object:
             if chunk:
@@ -256,7 +259,7 @@ class RateLimitMiddleware:
             if verdict.bill is None:
                 body = self._app(environ, start_with_headers)
             else:
-                body = _BilledResponse(verdict.bill, start_with_headers).run(self._app, environ)
+                body = _BilledResponse(verdict.bill, environ, start_with_headers).run(self._app)
         except BaseException:
             verdict.permit.discard()
             raise
