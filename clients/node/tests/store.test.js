@@ -149,7 +149,7 @@ test("an aligned store counts only grants, and logs no repeated denial", async (
   const entries = async (aligned, firstLimit) => {
     const key = crypto.randomUUID();
     /** @type {(limit: number) => Promise<unknown>} */
-    const hit = (limit) => storeFor({ ...options, aligned }, { limit }).increment(key);
+    const hit = (limit) => storeFor({ ...options, aligned, prefix: "shared:" }, { limit }).increment(key);
     for (let count = 0; count < 7; count++) await hit(firstLimit);
     await hit(6);
     const before = logged();

@@ -190,7 +190,7 @@ test("TLS verifies the CA and the name, and resumes its session", async (context
   const outcome = async (host, env) => {
     const program = `const client = new (require("..").Client)({ url: "https://${host}:${server.address().port}", timeoutMs: 60000 });
       client.check("p", "k").then(() => client.check("p", "k")).then((it) => console.log(it.allowed), (error) => console.log(error.code));`;
-    return (await run(process.execPath, ["--eval", program], { cwd: __dirname, env })).stdout.trim();
+    return (await run(process.execPath, ["--eval", program], { cwd: __dirname, env: { XDG_CACHE_HOME: process.env.XDG_CACHE_HOME, ...env } })).stdout.trim();
   };
   const trusting = { NODE_EXTRA_CA_CERTS: join(directory, "ca.crt") };
   assert.deepEqual([await outcome("localhost", trusting), names], ["true", ["localhost", true]]);
