@@ -27,8 +27,6 @@ class Framework:
     deadline: Callable[[float], Sequence[Edit]] = lambda _: ()
     trusts_everyone: Sequence[Edit] = ()
     authenticates_late: Sequence[Edit] = ()
-    # Takes the policy `search` off the list of those that fail open.
-    search_fails_closed: Sequence[Edit] = ()
 
 
 def uvicorn(port: int) -> list[str]:
@@ -60,7 +58,6 @@ def python(
         deadline=lambda seconds: [Edit(file, {"Client(": f"Client(timeout={seconds}, "})],
         trusts_everyone=[trusts_everyone],
         authenticates_late=authenticates_late,
-        search_fails_closed=[Edit(file, {'"global", "search"]': '"global"]'})],
     )
 
 
@@ -72,7 +69,6 @@ def node(name: str, file: str, authenticates_late: Mapping[str, str], build: Seq
         deadline=lambda seconds: [Edit(file, {"new Client({": f"new Client({{ timeoutMs: {seconds * 1000 + 500},"})],
         trusts_everyone=[Edit(file, {'process.env.TRUSTED_PROXIES ?? "10.0.0.0/8"': "true"})],
         authenticates_late=[Edit(file, authenticates_late)],
-        search_fails_closed=[Edit(file, {', search: "allow"': ""})],
     )
 
 

@@ -62,8 +62,8 @@ def copy_applications(directory: Path, frameworks: Sequence[str]) -> Path:
     (copy / "reports.py").write_text("from gate import make_report\n")
     (copy / "reports.js").write_text('export { makeReport } from "./endings/gate.js";\n')
     for names, change in [
-        (PYTHON, {"timeout=3": f"timeout={LONG_DEADLINE_SECONDS}"}),
-        (NODE, {"timeoutMs: 3500": f"timeoutMs: {LONG_DEADLINE_SECONDS * 1000 + 500}"}),
+        (PYTHON, {"Client()": f"Client(timeout={LONG_DEADLINE_SECONDS})"}),
+        (NODE, {"QUORATE_URL }": f"QUORATE_URL, timeoutMs: {LONG_DEADLINE_SECONDS * 1000 + 500} }}"}),
     ]:
         for file in (copy / CLIENT_FILES[name] for name in names):
             file.write_text(substitute(file.read_text(), change))

@@ -112,6 +112,8 @@ class Site:
             "QUORATE_ENDPOINTS": self.cluster.endpoints,
             "QUORATE_URL": ",".join(f"http://{HOST}:{port}" for port in self.cluster.http_ports),
             "TRUSTED_PROXIES": PROXY,
+            # All applications are on one machine.
+            "XDG_CACHE_HOME": str(self.directory / "cache"),
             "PYTHONPATH": f"{directory.parent}:{os.environ['APPS_PYTHON_PACKAGE']}",
             "PYTHONUNBUFFERED": "1",
             "PROMETHEUS_MULTIPROC_DIR": str(directory / "counters"),

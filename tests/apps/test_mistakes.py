@@ -3,7 +3,6 @@
 import pytest
 from application import (
     EMPTY_SHARE,
-    FALLBACK,
     LATE_KEY,
     REPLACED_PEER,
     UNCHECKED,
@@ -55,13 +54,13 @@ def test_share_of_0(site: Site, app: Application, framework: str) -> None:
 
 
 @pytest.mark.only(*APPLICATIONS)
-def test_wrong_address_of_the_cluster(site: Site, framework: str) -> None:
+def test_wrong_address_of_the_cluster_switches_no_limit_off(site: Site, framework: str) -> None:
     nowhere = f"{HOST}:{free_port()}"
     # This application also has no proxy, which is no mistake.
     variables = {"QUORATE_ENDPOINTS": nowhere, "QUORATE_URL": f"http://{nowhere}", "TRUSTED_PROXIES": ""}
     app = site.start(framework, has_default_deadline=True, **variables)
-    assert app.statuses(3, "/items", new_address(), new_user()) == {200: 3}
-    until("the log reports the fallback", lambda: app.warnings_with(FALLBACK))
+    assert app.statuses(3, "/items", new_address(), new_user()) == {503: 3}
+    until("the log names the address", lambda: app.warnings_with(nowhere))
     app.process.kill()
 
 

@@ -91,16 +91,14 @@ class TestClusterHangs:
 
 def test_worker_that_starts_in_an_outage_serves_and_limits_once_it_ends(site: Site) -> None:
     def start(framework: str) -> Application:
-        # As the recipe says, the code lists only the policies that fail open. The compiled axum lists them all.
-        edits = APPLICATIONS[framework].search_fails_closed if framework in APPLICATIONS else ()
-        app = site.start(framework, *edits)
+        app = site.start(framework)
         assert app.statuses(3, "/items", new_address()) == {200: 3}, framework
         stop_waiting(app)
-        if framework != "axum":
-            assert app.send("/search", new_address()).status == 503, framework
+        assert app.send("/search", new_address()).status == 503, framework
         assert app.warnings_with(FALLBACK), framework
         return app
 
+    site.connect_every_worker()
     with paused(site.cluster.nodes):
         late = at_once(start, site.frameworks)
     at_once(limits_again, late)
@@ -110,9 +108,10 @@ def test_worker_that_starts_in_an_outage_serves_and_limits_once_it_ends(site: Si
 
 @pytest.fixture(scope="class")
 def apps(site: Site) -> Iterator[dict[str, Application]]:
-    """As the recipe says, these list only the policies that fail open."""
+    """These know the policies only from the workers before them."""
+    site.connect_every_worker()
     names = [name for name in site.frameworks if name in NODE]
-    apps = at_once(lambda name: site.start(name, *APPLICATIONS[name].search_fails_closed), names)
+    apps = at_once(site.start, names)
     with paused(site.cluster.gateways):
         at_once(stop_waiting, apps)
         yield dict(zip(names, apps))
@@ -121,7 +120,7 @@ def apps(site: Site) -> Iterator[dict[str, Application]]:
 
 class TestGatewayHangs:
     @pytest.mark.only(*NODE)
-    def test_each_policy_falls_back_as_listed(self, apps: dict[str, Application], framework: str) -> None:
+    def test_each_policy_does_what_it_says(self, apps: dict[str, Application], framework: str) -> None:
         app = apps[framework]
         before = app.metrics()
         assert app.statuses(ADDRESS_LIMIT + 1, "/items", new_address()) == {200: ADDRESS_LIMIT + 1}

@@ -1,4 +1,4 @@
-// What the client knows about each policy: how it decides in an outage, and whether it is billed.
+// What the client knows about each policy: how it decides in an outage, and whether it is billed or has permits.
 //
 // Each decision's header `Quorate-Policies` has one item for each limit of the call, such as `open` or `closed;billed`.
 "use strict";
@@ -10,17 +10,17 @@ const MAX_POLICIES = 16_384;
 const REFRESH_INTERVAL_MS = 1000;
 
 /** @typedef {readonly { policy?: string }[]} Limits */
-/** @typedef {{ item: string, onUnavailable: string, isBilled: boolean }} Traits */
+/** @typedef {{ item: string, onUnavailable: string, isBilled: boolean, hasPermits: boolean }} Traits */
 
 /**
- * @param {unknown} item Parameters other than `billed` are ignored.
+ * @param {unknown} item Unknown parameters are ignored.
  * @returns {Traits | undefined}
  */
 function parseItem(item) {
   if (typeof item !== "string") return undefined;
   const [onUnavailable, ...parameters] = item.split(";");
   if (!["open", "local", "closed"].includes(onUnavailable)) return undefined;
-  return { item, onUnavailable, isBilled: parameters.includes("billed") };
+  return { item, onUnavailable, isBilled: parameters.includes("billed"), hasPermits: parameters.includes("permit") };
 }
 
 class KnownPolicies {
@@ -46,6 +46,11 @@ class KnownPolicies {
    */
   failsOpen(policy = "") {
     return this.#traits.get(policy)?.onUnavailable === "open";
+  }
+
+  /** @type {(policy: string) => boolean} */
+  mayHavePermits(policy) {
+    return this.#traits.get(policy)?.hasPermits ?? true;
   }
 
   /** @type {(limits: Limits) => boolean} */

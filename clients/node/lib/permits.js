@@ -1,6 +1,7 @@
 // Takes, renews and releases the permits of middleware.
 //
-// No decision shows that a policy is a concurrency limit. So a probe asks for a permit of cost 0, which other policies refuse.
+// A policy's first request must know whether that is a concurrency limit. So unless a decision has shown that it is none, a probe
+// asks for a permit of cost 0, which other policies refuse.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 /** @import { Decider } from "./decider.js" */
@@ -58,11 +59,13 @@ class Permits {
   }
 
   /**
-   * Returns the concurrency limits among `limits`. Only a policy's first requests wait for its probe.
-   * @param {Api.Limit[]} limits
+   * Returns the concurrency limits among `all`. Only a policy's first requests wait for its probe.
+   * @param {Api.Limit[]} all
    * @returns {Promise<Api.Limit[]>}
    */
-  async select(limits) {
+  async select(all) {
+    const limits = all.filter(({ policy }) => this.#transport.policies.mayHavePermits(policy));
+    if (limits.length === 0) return limits;
     const now = performance.now();
     const firstProbes = [];
     for (const limit of limits) {

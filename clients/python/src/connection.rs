@@ -34,10 +34,9 @@ use crate::{admission, corrections, times};
 #[pyo3(from_item_all)]
 pub(crate) struct Settings<'py> {
     endpoints: Vec<String>,
-    timeout: Any<'py>,
+    timeout: Option<Any<'py>>,
     connect_timeout: Any<'py>,
     remember_denials: Any<'py>,
-    lost_policies_as_outage: bool,
     on_unavailable: HashMap<String, String>,
     fail_open_until_connected: Vec<String>,
     observer: Py<PyAny>,
@@ -169,12 +168,11 @@ impl Connection {
     #[new]
     fn new(settings: Settings<'_>) -> PyResult<Connection> {
         let connect_timeout = duration("connect_timeout", &settings.connect_timeout)?;
-        let timeout = duration("timeout", &settings.timeout)?;
+        let timeout = optional_duration("timeout", settings.timeout)?;
         let mut builder = Client::builder()
-            .deadline(timeout)
+            .with(timeout, ClientBuilder::deadline)
             .connect_timeout(connect_timeout)
             .fail_open_until_connected(settings.fail_open_until_connected)
-            .lost_policies_as_outage(settings.lost_policies_as_outage)
             .remember_denials(duration("remember_denials", &settings.remember_denials)?);
         for (policy, name) in settings.on_unavailable {
             let setting = match arguments::fallback(&name)? {
@@ -206,6 +204,11 @@ impl Connection {
             connection.builder()?.limits().map_err(raise)?;
         }
         Ok(connection)
+    }
+
+    /// Returns whether `policy` records usage. That is false while this process does not know it.
+    fn is_billed(&self, policy: &str) -> bool {
+        self.running().is_some_and(|started| started.client().with_policy(policy, |it| it.record_usage) == Some(true))
     }
 
     fn set_has_hook(&self, has_hook: bool) {
@@ -347,8 +350,7 @@ impl Connection {
         Ok(corrections::refund(started, charge, timeout))
     }
 
-    #[expect(clippy::too_many_arguments, reason = "these are the arguments of the Python method")]
-    #[pyo3(signature = (policy, key, units, window, request=None, timeout=None, fails_fast=false))]
+    #[pyo3(signature = (policy, key, units, window, request=None, timeout=None))]
     fn adjust(
         &self,
         policy: String,
@@ -357,7 +359,6 @@ impl Connection {
         window: Option<Any<'_>>,
         request: Option<RequestFields<'_>>,
         timeout: Option<Any<'_>>,
-        fails_fast: bool,
     ) -> PyResult<Call> {
         let (py, key) = (key.py(), arguments::key(&key)?);
         let units = arguments::adjustment(&units)?;
@@ -366,7 +367,6 @@ impl Connection {
         Ok(call(self.start_request(py, &request)?, async move |client, _| {
             let adjust =
                 client.adjust(&policy, key, units).with(window, Adjust::window).with(request.id, Adjust::request_id);
-            let adjust = if fails_fast { adjust.fail_fast() } else { adjust };
             adjust.with(timeout, Adjust::deadline).await.map(|inner| Adjusted { inner })
         }))
     }

@@ -20,6 +20,8 @@ use crate::process::{Process, lock};
 const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long [`close_all`] can find a client that Python has dropped. Its background corrections end within this time.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest wait for the first connection if the policies are remembered, so that their fallbacks can decide.
+const RESTART_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Only locked with the GIL, so it is never locked during `os.fork`.
 static CLIENTS: Mutex<Vec<Weak<Closer>>> = Mutex::new(Vec::new());
@@ -68,10 +70,11 @@ pub(crate) struct Started {
 
 impl Started {
     pub(crate) fn new(_: Python<'_>, process: &'static Process, client: Client, connect_timeout: Duration) -> Started {
+        let longest = if client.has_remembered_policies() { RESTART_CONNECT_TIMEOUT } else { Duration::MAX };
         let closer = Arc::new(Closer { process, client, reservations: Mutex::default(), is_closed: false.into() });
         register(&CLIENTS, &closer);
         let now = Instant::now();
-        let connect_deadline = now.checked_add(connect_timeout).unwrap_or(now);
+        let connect_deadline = now.checked_add(connect_timeout.min(longest)).unwrap_or(now);
         Started {
             closer,
             connect_deadline,

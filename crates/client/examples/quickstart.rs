@@ -7,9 +7,7 @@ use quorate_client::Client;
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let endpoints = std::env::var("QUORATE_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:7600".to_owned());
-    // The total time that a call may take, 50 ms by default. Choose what your requests can afford to wait.
-    let deadline = std::time::Duration::from_secs(1);
-    let client = Client::builder().endpoints([endpoints]).deadline(deadline).connect().await?;
+    let client = Client::builder().endpoints([endpoints]).connect().await?;
 
     let decision = client.check("per-user", "alice").cost(3).await?;
     if decision.allowed {

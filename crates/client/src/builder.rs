@@ -13,7 +13,7 @@ use crate::backoff::Jitter;
 use crate::caps;
 use crate::client::Client;
 use crate::dispatch::unary::{Connections, Fake, Unary};
-use crate::dispatch::{Dispatcher, response_timeout};
+use crate::dispatch::{Deadlines, Dispatcher};
 use crate::engine;
 use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
@@ -21,6 +21,7 @@ use crate::local::denial_cache::DenialCache;
 use crate::local::denied_keys::DeniedKeys;
 use crate::local::fallback::{FallbackSettings, Fallbacks};
 use crate::local::in_flight::InFlightLimit;
+use crate::local::policy_file::PolicyFile;
 use crate::task::Runtime;
 use crate::telemetry::observe;
 use crate::transport::grpc::{Grpc, STILL_RESOLVING};
@@ -48,7 +49,8 @@ use crate::transport::wire::Wire;
 #[must_use = "a builder does nothing until `connect` is awaited"]
 pub struct ClientBuilder {
     endpoints: Vec<String>,
-    deadline: Duration,
+    deadlines: Deadlines,
+    keeps_policies: bool,
     connect_timeout: Duration,
     remember_denials: Duration,
     lease_lifetime: Duration,
@@ -70,7 +72,8 @@ impl Default for ClientBuilder {
     fn default() -> Self {
         ClientBuilder {
             endpoints: Vec::new(),
-            deadline: caps::DEFAULT_DEADLINE,
+            deadlines: Deadlines { with_fallback: caps::DEFAULT_DEADLINE, fail_closed: caps::FAIL_CLOSED_DEADLINE },
+            keeps_policies: true,
             connect_timeout: caps::CONNECT_TIMEOUT,
             remember_denials: caps::DENIAL_CACHE_TTL,
             lease_lifetime: caps::LEASE_LIFETIME,
@@ -140,22 +143,35 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the default time that a check waits for its decision. The default is 50 ms and the maximum is one hour.
+    /// Sets the time that each check waits for its decision, at most one hour.
+    ///
+    /// By default, a check that fails closed waits 3 s, which outlasts the election of a leader. One that a fallback can
+    /// decide waits 50 ms. Once an outage has lasted that long, checks no longer wait.
     ///
     /// The deadline covers everything: queueing, connecting, finding a new leader, retries, and waking the caller, for
     /// which up to 2 ms are set aside. If it passes without a response, the policy's `on_unavailable` setting decides
-    /// the outcome.
-    ///
-    /// This is the longest that a request is delayed during an outage. Choose a value that your service can afford and
-    /// that is several times the normal latency of a check (`quorate bench` shows the percentiles); a lower one
-    /// abandons checks that the cluster is about to answer. A shard replaces a lost leader within about two seconds: a
-    /// longer deadline rides out the election, and a shorter one uses the fallback meanwhile.
+    /// the outcome. Choose several times the normal latency of a check (`quorate bench` shows the percentiles); a lower
+    /// value abandons checks that the cluster is about to answer.
     ///
     /// Refunds, settlements and resets wait for at least three seconds by default, because no request is blocked on
     /// them.
     pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = deadline;
+        self.deadlines = Deadlines { with_fallback: deadline, fail_closed: deadline };
         self
+    }
+
+    /// Sets the deadlines of a gateway: its operator's `deadline`, or else the defaults with a longer one for checks that
+    /// have a fallback.
+    #[doc(hidden)]
+    pub fn gateway_deadline(mut self, deadline: Option<Duration>) -> Self {
+        self.deadlines.with_fallback = caps::OUTAGE_LATENCY;
+        deadline.into_iter().fold(self, Self::deadline)
+    }
+
+    /// Keeps the policies in no file. For a client that is only created while the cluster answers.
+    #[doc(hidden)]
+    pub fn without_policy_file(self) -> Self {
+        ClientBuilder { keeps_policies: false, ..self }
     }
 
     /// Overrides the `on_unavailable` setting of `policy` for this client: the outcome of a check that the cluster does
@@ -182,9 +198,9 @@ impl ClientBuilder {
         self
     }
 
-    /// Makes `policies` fail open until the client has first reached the cluster, so that a service that
-    /// [starts during an outage](Self::connect_lazily) serves its requests. From then on, each policy's own
-    /// `on_unavailable` decides. List only policies that do not fail closed.
+    /// Makes `policies` fail open on a machine that has never reached the cluster, so that a new one that
+    /// [starts during an outage](Self::connect_lazily) serves its requests. A mistyped endpoint then switches these limits
+    /// off. Once a policy is known, its own `on_unavailable` decides.
     ///
     /// # Examples
     ///
@@ -280,8 +296,10 @@ impl ClientBuilder {
     /// Must be called within a tokio runtime.
     ///
     /// Until the first topology arrives, calls wait for it within their deadlines. Once the
-    /// [`connect_timeout`](Self::connect_timeout) has passed, they stop waiting. The client does not know the policies'
-    /// own `on_unavailable` settings yet, so a check is allowed only if the check itself, [`on_unavailable`](Self::on_unavailable)
+    /// [`connect_timeout`](Self::connect_timeout) has passed, they stop waiting, and each policy's `on_unavailable` decides.
+    /// For that, the client keeps the policies in a private file under `$XDG_CACHE_HOME/quorate`, by default in `~/.cache`.
+    ///
+    /// On a machine that has never reached the cluster, a check is allowed only if the check itself, [`on_unavailable`](Self::on_unavailable)
     /// or [`fail_open_until_connected`](Self::fail_open_until_connected) opens all of its policies. Otherwise it fails with
     /// [`ErrorKind::Unavailable`]. While the nodes refuse this client, every call fails with [`ErrorKind::Forbidden`].
     ///
@@ -295,13 +313,18 @@ impl ClientBuilder {
     /// # async fn f() -> Result<(), quorate_client::Error> {
     /// let client = quorate_client::Client::builder()
     ///     .endpoints(["10.0.0.1:7600", "10.0.0.2:7600", "10.0.0.3:7600"])
-    ///     .fail_open_until_connected(["per-user"])
     ///     .connect_lazily()?;
     /// # drop(client); Ok(()) }
     /// ```
-    pub fn connect_lazily(self) -> Result<Client, Error> {
-        let grpc = Arc::new(self.grpc.clone());
-        self.start(grpc, None, seed())
+    pub fn connect_lazily(mut self) -> Result<Client, Error> {
+        let (grpc, endpoints) = (Arc::new(self.grpc.clone()), address::endpoints(&self.endpoints)?);
+        let file = self.keeps_policies.then(|| PolicyFile::of(endpoints)).flatten();
+        self.fallbacks.remembered = file.as_ref().and_then(PolicyFile::read).map(Arc::new);
+        let client = self.start(grpc, None, seed())?;
+        if let Some(file) = file {
+            file.follow(&client.dispatcher.engine, seed());
+        }
+        Ok(client)
     }
 
     /// Creates a client for [calls with idempotency keys and handles](crate::limits). It uses only this builder's
@@ -315,17 +338,6 @@ impl ClientBuilder {
         self.grpc.credentials.validate()?;
         let pool = Pool::new(endpoints, self.grpc.credentials.clone(), Runtime::default(), seed());
         Ok(Limits::new(Unary::new(Connections::new(pool, self.fake.0.clone(), None))))
-    }
-
-    /// Sets whether a cluster that has lost its policies counts as unavailable. By default, a check of such a policy fails
-    /// with [`ErrorKind::UnknownPolicy`], and no fallback applies.
-    ///
-    /// A policy is lost if the cluster has no policies at all, or has replaced one that had it. The check is then allowed if
-    /// all its limits fail open: by the call's setting, [this builder's](Self::on_unavailable), or the policy's last known
-    /// one. Otherwise it fails with [`ErrorKind::Unavailable`]. Any other unknown name stays an error.
-    pub fn lost_policies_as_outage(mut self, is_outage: bool) -> Self {
-        self.fallbacks.lost_policies_as_outage = is_outage;
-        self
     }
 
     /// Sends the unary calls to `nodes`.
@@ -367,14 +379,15 @@ impl ClientBuilder {
     /// `unary` first.
     pub(crate) fn start(self, wire: Arc<dyn Wire>, unary: Option<Arc<dyn Wire>>, seed: u64) -> Result<Client, Error> {
         let endpoints = address::endpoints(&self.endpoints)?;
-        let deadline = response_timeout(self.deadline);
+        let deadlines = self.deadlines.response_timeouts();
         let in_flight_limit = self.max_in_flight.map(|calls| InFlightLimit::new(calls, self.queue)).transpose()?;
         validate_fallbacks(&self.fallbacks)?;
         self.grpc.credentials.validate()?;
         observe::describe();
         let fallbacks = Fallbacks::new(self.fallbacks, Jitter::seeded(!seed));
         let denial_cache = DenialCache::new(self.remember_denials, seed, Arc::clone(&wire));
-        let engine = engine::start(Arc::clone(&wire), endpoints.clone(), seed, deadline, self.connect_timeout);
+        let engine =
+            engine::start(Arc::clone(&wire), endpoints.clone(), seed, deadlines.with_fallback, self.connect_timeout);
         let pool = Pool::new(endpoints, self.grpc.credentials, Runtime::current(engine.changes.clone()), seed);
         // All clients of a fake cluster have one seed, but their attempts must differ.
         let attempt_seed = if self.fake.0.is_some() { self::seed() } else { seed.rotate_left(32) ^ 1 };
@@ -383,7 +396,7 @@ impl ClientBuilder {
         let dispatcher = Dispatcher::new(
             engine,
             (wire, connections, Jitter::seeded(attempt_seed)),
-            deadline,
+            deadlines,
             (denial_cache, DeniedKeys::new(seed)),
             fallbacks,
             in_flight_limit,

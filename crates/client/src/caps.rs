@@ -127,8 +127,12 @@ pub(crate) const BACKGROUND_REFUND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a caller that waits for a background release looks for an open circuit breaker.
 pub(crate) const RELEASE_OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Default deadline of a check.
+/// Default deadline of a check that a fallback can decide.
 pub(crate) const DEFAULT_DEADLINE: Duration = Duration::from_millis(50);
+/// Default deadline of a check that fails closed. It outlasts an election, so a longer silence is an outage.
+pub(crate) const FAIL_CLOSED_DEADLINE: Duration = Duration::from_secs(3);
+/// A shard whose responses keep taking longer than this has an outage too, unless the client's deadline is longer.
+pub(crate) const OUTAGE_LATENCY: Duration = Duration::from_secs(1);
 /// The part of a deadline that is set aside for waking the caller, capped at an eighth of the deadline. Timers fire up
 /// to a millisecond late, and the woken task has to wait for a core.
 pub(crate) const WAKEUP_MARGIN: Duration = Duration::from_millis(2);

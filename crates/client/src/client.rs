@@ -128,7 +128,13 @@ impl Client {
         self.dispatcher.with_policy(name, read)
     }
 
-    /// Returns the deadline of a check that sets none.
+    /// Returns whether this machine has kept the policies from an earlier process.
+    #[doc(hidden)]
+    pub fn has_remembered_policies(&self) -> bool {
+        self.dispatcher.fallbacks.has_remembered_policies()
+    }
+
+    /// Returns the deadline of a check that sets none, and has a fallback.
     #[doc(hidden)]
     pub fn default_deadline(&self) -> Duration {
         self.dispatcher.deadline

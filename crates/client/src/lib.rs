@@ -166,6 +166,7 @@ pub mod layer;
 #[doc(hidden)]
 pub mod limits;
 mod local;
+pub mod lockout;
 mod queue;
 #[doc(hidden)]
 pub mod task;

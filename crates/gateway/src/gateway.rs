@@ -40,11 +40,11 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
 
     let mut envoy = settings.envoy.clone();
     envoy.open_listener = open_listener::describe(&settings.listeners).await?;
-    let rls = Rls::new(envoy, client.clone())?.with_limits(client.limits().deadline(cluster.deadline));
+    let limits = client.limits().deadline(cluster.deadline.unwrap_or(client.default_deadline()));
+    let rls = Rls::new(envoy, client.clone())?.with_limits(limits);
     let responder = Responder::new(dialects.clone()).with_policies(client.clone());
     let auth = ForwardAuth::new(settings.rules.as_deref(), client.clone(), responder).await?;
     let mut options = Options::new(vec![cluster.endpoints.clone()]);
-    options.lost_policies_as_outage = cluster.lost_policies_as_outage;
     options.remote_callers = settings.listeners.remote_callers(trust.is_some())?;
     if let Some(refusal) = options.remote_callers.refusal() {
         tracing::info!("{refusal}");

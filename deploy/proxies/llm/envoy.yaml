@@ -37,7 +37,7 @@ static_resources:
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
                       domain: llm
-                      timeout: 2s
+                      timeout: 4s
                       failure_mode_deny: true
                       status_on_error: {code: ServiceUnavailable}
                       enable_x_ratelimit_headers: DRAFT_VERSION_03

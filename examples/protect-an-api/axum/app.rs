@@ -4,9 +4,9 @@ use axum::extract::{Extension, Request};
 use axum::http::{HeaderValue, StatusCode, header::AUTHORIZATION};
 use axum::middleware::{Next, from_fn};
 use axum::{Router, response::Response, routing::get};
+use quorate_client::Client;
 use quorate_client::identity::{ClientIp, Everyone, Identify as _, Parts};
 use quorate_client::layer::{MissingKey, RateLimitLayer};
-use quorate_client::{Client, ClientBuilder};
 use tower_http::cors::CorsLayer;
 
 #[derive(Clone)]
@@ -27,11 +27,6 @@ async fn me(user: Option<Extension<User>>) -> Result<String, StatusCode> {
 
 fn user(request: &Parts) -> Option<String> {
     Some(request.extensions.get::<User>()?.0.to_string())
-}
-
-pub(crate) fn limiter(endpoints: &str) -> ClientBuilder {
-    let policies = ["per-user", "per-address", "global", "search"];
-    Client::builder().endpoints([endpoints]).fail_open_until_connected(policies)
 }
 
 pub(crate) fn app(client: &Client, proxies: &str) -> Result<Router, Box<dyn Error>> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use axum::routing::get;
 use metrics_exporter_prometheus::PrometheusBuilder;
+use quorate_client::Client;
 use quorate_examples::Shutdown;
 use tokio::net::TcpListener;
 
@@ -27,9 +28,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
     });
 
-    let deadline = Duration::from_millis(setting("QUORATE_DEADLINE_MS", "50").parse()?);
-    let endpoints = setting("QUORATE_ENDPOINTS", "127.0.0.1:7600,7601,7602");
-    let client = app::limiter(&endpoints).deadline(deadline).connect_lazily()?;
+    let mut builder = Client::builder().endpoints([setting("QUORATE_ENDPOINTS", "127.0.0.1:7600,7601,7602")]);
+    if let Ok(milliseconds) = std::env::var("QUORATE_DEADLINE_MS") {
+        builder = builder.deadline(Duration::from_millis(milliseconds.parse()?));
+    }
+    let client = builder.connect_lazily()?;
     let app = app::app(&client, &setting("TRUSTED_PROXIES", "10.0.0.0/8"))?;
     let app = app.route("/metrics", get(async move || metrics.render()));
 

@@ -9,7 +9,7 @@ from quorate.drf import throttle
 PROXIES = os.environ.get("TRUSTED_PROXIES", "10.0.0.0/8").replace(",", " ").split()
 
 # Each worker connects to QUORATE_ENDPOINTS, such as "a:7600,b:7600,c:7600".
-limiter = quorate.Client(fail_open_until_connected=["per-user", "per-address", "global", "search"])
+limiter = quorate.Client()
 client_ip = client_address(PROXIES)
 
 

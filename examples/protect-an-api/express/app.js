@@ -17,12 +17,7 @@ const SEARCH = { policy: "search", key: (request) => request.user?.id ?? address
 
 /** @param {import("quorate").ClientOptions["onDecision"]} [onDecision] */
 export function createApp(onDecision) {
-  const client = new Client({
-    url: process.env.QUORATE_URL,
-    // Applies only if no URL answers. List no policy that fails closed.
-    onUnavailable: { "per-user": "allow", "per-address": "allow", global: "allow", search: "allow" },
-    onDecision,
-  });
+  const client = new Client({ url: process.env.QUORATE_URL, onDecision });
   /** @param {Limit[]} own The route's own limits, which join the one check. */
   const limit = (...own) => expressMiddleware({ client, limits: [...LIMITS, ...own] });
 

@@ -14,7 +14,7 @@ PROXIES = os.environ.get("TRUSTED_PROXIES", "10.0.0.0/8").replace(",", " ").spli
 USERS = {f"token-{user}": user for user in range(1000)}  # stands in for your database
 
 # The client connects to QUORATE_ENDPOINTS, such as "a:7600,b:7600,c:7600", and closes when the process exits.
-limiter = quorate.AsyncClient(fail_open_until_connected=["per-user", "per-address", "global", "search"])
+limiter = quorate.AsyncClient()
 client_ip = client_address(PROXIES)
 bearer = OAuth2PasswordBearer(tokenUrl="token", auto_error=False)
 

@@ -20,12 +20,7 @@ const isProbe = (request) => ["/health", "/metrics"].includes(request.routeOptio
 
 /** @param {import("quorate").ClientOptions["onDecision"]} [onDecision] */
 export async function createApp(onDecision) {
-  const client = new Client({
-    url: process.env.QUORATE_URL,
-    // Applies only if no URL answers. List no policy that fails closed.
-    onUnavailable: { "per-user": "allow", "per-address": "allow", global: "allow", search: "allow" },
-    onDecision,
-  });
+  const client = new Client({ url: process.env.QUORATE_URL, onDecision });
   const app = Fastify({ trustProxy: process.env.TRUSTED_PROXIES ?? "10.0.0.0/8" });
   const exposedHeaders = ["Retry-After", "X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset"];
   await app.register(cors, { origin: ["https://app.example.com"], exposedHeaders });

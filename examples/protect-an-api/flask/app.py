@@ -34,7 +34,7 @@ def load_user(request: Request) -> User | None:
 
 
 # Each worker connects to QUORATE_ENDPOINTS, such as "a:7600,b:7600,c:7600".
-limiter = quorate.Client(fail_open_until_connected=["per-user", "per-address", "global", "search"])
+limiter = quorate.Client()
 client_ip = client_address(PROXIES)
 
 

@@ -27,12 +27,7 @@ class AuthGuard implements CanActivate {
 }
 
 export async function createApp(onDecision?: ClientOptions["onDecision"]): Promise<NestExpressApplication> {
-  const client = new Client({
-    url: process.env.QUORATE_URL,
-    // Applies only if no URL answers. List no policy that fails closed.
-    onUnavailable: { "per-user": "allow", "per-address": "allow", global: "allow", search: "allow" },
-    onDecision,
-  });
+  const client = new Client({ url: process.env.QUORATE_URL, onDecision });
   // A route's own limits join the one check.
   const limit = (...own: MiddlewareLimit<UserRequest>[]) => nestGuard({ client, limits: [...LIMITS, ...own] });
   const optional = new AuthGuard({ optional: true });

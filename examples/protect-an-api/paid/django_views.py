@@ -34,7 +34,7 @@ def order_of(request: Request) -> str | None:
     return order_id(request.method or "", request.get_full_path(), request.headers.get("idempotency-key"), request.body)
 
 
-limiter = quorate.Client(timeout=3)
+limiter = quorate.Client()
 
 
 class PaidView(APIView):

@@ -27,7 +27,7 @@ async def order_of(request: Request) -> str | None:
     return order_id(request.method, target, request.headers.get("idempotency-key"), await request.body())
 
 
-limiter = quorate.AsyncClient(timeout=3)
+limiter = quorate.AsyncClient()
 bill = RateLimit(limiter, limits=limits, request_id=order_of, refund_on=range(400, 600))
 app = FastAPI()
 

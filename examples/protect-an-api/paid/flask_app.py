@@ -31,7 +31,7 @@ def order_of(request: Request) -> str | None:
     return order_id(request.method, target, request.headers.get("idempotency-key"), body)
 
 
-limiter = quorate.Client(timeout=3)
+limiter = quorate.Client()
 bill = RateLimit(limiter, limits=limits, request_id=order_of, refund_on=range(400, 600))
 
 

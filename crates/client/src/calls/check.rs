@@ -32,8 +32,8 @@ use crate::types::request::RequestId;
 /// # Cancellation
 ///
 /// Dropping the future discards the response. A check that was already sent may still be charged. A check of a
-/// concurrency limit is then refunded in the background, and so is one that is granted after its deadline. For other
-/// checks, use [`refund_if_late`](Self::refund_if_late).
+/// concurrency limit, or of a policy that records usage, is then refunded in the background. So is one that is granted after
+/// it has failed, unless it has a request ID to repeat. For other checks, use [`refund_if_late`](Self::refund_if_late).
 ///
 /// # Examples
 ///
@@ -124,7 +124,7 @@ impl<'a> Check<'a> {
     /// Makes the check safe to repeat from any process: see [`RequestId`]. A peek ignores it.
     ///
     /// The cluster decides each such check, never a lease or the denial cache. Unless a fallback could allow it, its
-    /// default [deadline](Self::deadline) is at least five seconds, which outlasts the election of a leader.
+    /// default [deadline](Self::deadline) is at least three seconds, which outlasts the election of a leader.
     pub fn request_id(mut self, id: impl Into<RequestId>) -> Self {
         if let (State::Unpolled(_, request), false) = (&mut self.state, self.spec.peek) {
             *request = Some(Box::new(id.into()));
@@ -132,8 +132,8 @@ impl<'a> Check<'a> {
         self
     }
 
-    /// Refunds a grant that comes too late: after the check has failed, was denied by its fallback, or was dropped. Use it
-    /// if a request that you refuse must not be billed.
+    /// Refunds a grant that comes too late: after the check has failed, was denied by its fallback, or was dropped. That is the default
+    /// if a policy records usage, unless the check has a request ID.
     ///
     /// The client waits for such grants until 10 s after their deadline, and for up to 8,192 of them at a time. With a
     /// request ID, it tries for 30 s to give the call up. The cluster then refunds the grant unless a repeat has received it,
@@ -233,7 +233,7 @@ impl<'a> Check<'a> {
         }
         match dispatcher.submit(&mut self.spec, context.deadline) {
             Ok(outcome) => Ok(State::Queued(context, outcome)),
-            Err(failure) => match dispatcher.give_up_or_retry(context.deadline, failure) {
+            Err(failure) => match dispatcher.give_up_or_retry(&self.spec, context.deadline, failure) {
                 Ok(error) => Err(error),
                 Err(failure) => Ok(self.slow_path(context, Some(failure))),
             },
@@ -261,7 +261,7 @@ impl<'a> Check<'a> {
                         Err(miss) => miss,
                     };
                     let context = CheckContext {
-                        deadline: dispatcher.deadline_from(now, *deadline),
+                        deadline: dispatcher.check_deadline(&mut this.spec, this.options, now, *deadline),
                         options: this.options,
                         miss,
                     };
@@ -283,7 +283,7 @@ impl<'a> Check<'a> {
                 }
                 State::Queued(context, outcome) => match std::task::ready!(outcome.poll_unpin(cx)) {
                     Ok(answer) => return Poll::Ready(context.on_response(this.dispatcher, &mut this.spec, &answer)),
-                    Err(failure) => match this.dispatcher.give_up_or_retry(context.deadline, failure) {
+                    Err(failure) => match this.dispatcher.give_up_or_retry(&this.spec, context.deadline, failure) {
                         Ok(error) => return Poll::Ready(Err(error)),
                         Err(failure) => {
                             let context = context.clone();

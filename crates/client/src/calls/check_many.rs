@@ -72,9 +72,11 @@ impl<'a> CheckMany<'a> {
             return self.reject(start, &Error::invalid(text));
         }
         let dispatcher = self.dispatcher;
-        let deadline = dispatcher.deadline_from(Instant::now(), self.deadline);
+        let (began, options, custom) = (Instant::now(), self.options, self.deadline);
+        let deadline_of = |spec| dispatcher.check_deadline(spec, options, began, custom);
+        let deadlines = Vec::from_iter(self.specs.iter_mut().map(deadline_of));
         // The whole batch takes one slot of the in-flight limit.
-        let _guard = match dispatcher.enter(deadline).await {
+        let _guard = match dispatcher.enter(deadlines.iter().copied().min().unwrap_or(began)).await {
             Ok(guard) => guard,
             Err(error) => return self.reject(start, &error),
         };
@@ -83,7 +85,7 @@ impl<'a> CheckMany<'a> {
         let mut results = Vec::with_capacity(self.specs.len());
         let (mut single_shard, multi_shard) = (Vec::new(), FuturesUnordered::new());
         for (at, spec) in self.specs.iter_mut().enumerate() {
-            results.push(match Routing::of(dispatcher, spec, now, (deadline, self.options)) {
+            results.push(match Routing::of(dispatcher, spec, now, (deadlines[at], options)) {
                 Routing::Done(result) => Some(result),
                 Routing::SingleShard(context) => {
                     single_shard.push((at, context));
@@ -97,7 +99,7 @@ impl<'a> CheckMany<'a> {
                 }
             });
         }
-        let outcomes = self.send(&single_shard, deadline);
+        let outcomes = self.send(&single_shard);
         let (outcomes, multi_shard) = tokio::join!(outcomes, multi_shard.collect::<Vec<_>>());
         for (at, result) in multi_shard {
             results[at] = Some(result);
@@ -108,7 +110,7 @@ impl<'a> CheckMany<'a> {
             let spec = &mut self.specs[at];
             results[at] = match outcome {
                 Ok(answer) => Some(context.on_response(dispatcher, spec, &answer)),
-                Err(failure) => match dispatcher.give_up_or_retry(context.deadline, failure) {
+                Err(failure) => match dispatcher.give_up_or_retry(spec, context.deadline, failure) {
                     Ok(error) => Some(Err(error)),
                     Err(failure) => {
                         let mut spec = spec.clone();
@@ -135,17 +137,13 @@ impl<'a> CheckMany<'a> {
 
     /// Queues the single-shard checks and returns a future for their outcomes. All of them are queued before this
     /// function returns.
-    fn send(
-        &mut self,
-        single_shard: &[(usize, CheckContext)],
-        deadline: Instant,
-    ) -> impl Future<Output = Vec<Outcome>> + use<> {
+    fn send(&mut self, single_shard: &[(usize, CheckContext)]) -> impl Future<Output = Vec<Outcome>> + use<> {
         let receiver = (!single_shard.is_empty()).then(|| {
             let (receiver, result_slots) = BatchReceiver::new(single_shard.len());
             let dispatcher = self.dispatcher;
             let routes = dispatcher.engine.routes.load();
-            for ((at, _), result_slot) in single_shard.iter().zip(result_slots) {
-                dispatcher.submit_batched(routes.as_ref(), &mut self.specs[*at], result_slot, deadline);
+            for ((at, context), result_slot) in single_shard.iter().zip(result_slots) {
+                dispatcher.submit_batched(routes.as_ref(), &mut self.specs[*at], result_slot, context.deadline);
             }
             receiver
         });

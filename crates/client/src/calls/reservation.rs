@@ -156,7 +156,6 @@ impl<'a> Reserve<'a> {
 
     async fn run(mut self) -> Result<Reservation, Error> {
         let start = observe::start_timer();
-        let deadline = self.dispatcher.deadline_from(Instant::now(), self.deadline);
         // Validation merges the limits that are named twice.
         let listed = self.spec.limits.clone();
         let mut ttl = self.validate().map_err(|error| observe::check_rejected(start, &self.spec, error))?;
@@ -175,6 +174,7 @@ impl<'a> Reserve<'a> {
                 Box::pin(dispatcher.decide_request(&mut dispatcher.request(id), spec, self.deadline, options)).await?
             }
             (None, None) => {
+                let deadline = dispatcher.check_deadline(&mut spec, options, Instant::now(), self.deadline);
                 spec.late = Some(Arc::default());
                 let guard = dispatcher.enter(deadline).await;
                 let guard = guard.map_err(|error| observe::check_rejected(start, &spec, error))?;

@@ -1,6 +1,7 @@
 //! The [`Dispatcher`], which takes a call from the denial cache through the shard's queue to its result or fallback.
 //!
 //! - `route` finds a check's shard, and `submit` puts the check in that shard's queue.
+//! - `deadlines` says how long a call may take.
 //! - `retry` and `route_wait` decide whether and when a failed attempt is repeated, and `outage` when a call does not wait.
 //! - `multi_shard` runs a check whose keys belong to several shards, and `precheck` tells if it is likely to be denied.
 //! - `leased` decides checks from leases, and `lease_task` renews and settles those.
@@ -16,6 +17,7 @@
 pub(crate) mod adjust;
 pub(crate) mod auto_refund;
 mod background;
+mod deadlines;
 mod lease_task;
 mod leased;
 mod multi_shard;
@@ -44,6 +46,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::auto_refund::PendingCheck;
 use self::background::BackgroundRefunds;
+pub(crate) use self::deadlines::{Deadlines, response_timeout};
 use self::releases::Releases;
 use self::reserved::ReservedUnits;
 use self::retry::RetryState;
@@ -77,8 +80,10 @@ pub(crate) struct Dispatcher {
     connections: Arc<Connections>,
     known_handles: KnownHandles,
     attempt_numbers: Mutex<Jitter>,
-    /// The time that the cluster has to respond to a check that sets no deadline of its own.
+    /// The time that the cluster has to respond to a check that sets no deadline of its own, and has a fallback.
     pub(crate) deadline: Duration,
+    /// The same for a check that fails closed.
+    fail_closed_deadline: Duration,
     denial_cache: Option<DenialCache>,
     /// The policies and keys that have denied a call on several shards.
     denied_keys: DeniedKeys,
@@ -86,7 +91,7 @@ pub(crate) struct Dispatcher {
     denial_micros: AtomicU64,
     round_trip: RoundTrip,
     leases: Option<Arc<Leases>>,
-    fallbacks: Fallbacks,
+    pub(crate) fallbacks: Fallbacks,
     pub(crate) in_flight_limit: Option<InFlightLimit>,
     pub(crate) background_refunds: BackgroundRefunds,
     releases: Releases,
@@ -115,7 +120,7 @@ impl Dispatcher {
     pub(crate) fn new(
         engine: EngineHandle,
         (wire, connections, attempt_numbers): (Arc<dyn Wire>, Arc<Connections>, Jitter),
-        deadline: Duration,
+        deadlines: Deadlines,
         (denial_cache, denied_keys): (Option<DenialCache>, DeniedKeys),
         fallbacks: Fallbacks,
         in_flight_limit: Option<InFlightLimit>,
@@ -128,7 +133,8 @@ impl Dispatcher {
             connections,
             attempt_numbers: Mutex::new(attempt_numbers),
             known_handles: KnownHandles::default(),
-            deadline,
+            deadline: deadlines.with_fallback,
+            fail_closed_deadline: deadlines.fail_closed,
             denial_cache,
             denied_keys,
             denial_micros: AtomicU64::new(0),
@@ -193,11 +199,14 @@ impl Dispatcher {
         options: FallbackOptions,
         failed: Option<Failure>,
     ) -> Result<Decision, Error> {
-        let mut retry = RetryState::for_check(self, deadline);
+        let mut retry = RetryState::for_check(self, spec, deadline);
         if let Some(failure) = failed {
             retry.wait_for_retry(failure).await?;
         }
         self.wait_for_topology(deadline).await?;
+        if self.is_billed(spec) {
+            spec.late.get_or_insert_default();
+        }
         // These two are boxed, so that other checks keep a small future.
         if spec.limits.len() > 1
             && let Some(leased) = self.leased_limits(spec)
@@ -325,15 +334,19 @@ impl Dispatcher {
             Some(routes) if error.kind() == ErrorKind::UnknownPolicy => {
                 self.fallbacks.decide_lost(&routes.policies, &self.engine.lost_policies.load(), spec, options, error)
             }
-            Some(routes) => self.fallbacks.decide(routes, &self.engine.time, spec, options, error),
-            None => self.fallbacks.decide_without_topology(spec, options, error),
+            Some(routes) => {
+                self.fallbacks.decide((&routes.policies, &routes.topology), &self.engine.time, spec, options, error)
+            }
+            None => self.fallbacks.decide_without_topology(&self.engine.time, spec, options, error),
         }
     }
 
     /// Returns whether the fallback could allow the check if the cluster does not respond.
     pub(crate) fn may_allow(&self, spec: &CheckSpec<'_>, options: FallbackOptions) -> bool {
-        let routes = self.engine.routes.load();
-        routes.as_ref().is_some_and(|routes| self.fallbacks.may_allow(&routes.policies, spec, options))
+        match self.engine.routes.load().as_ref() {
+            Some(routes) => self.fallbacks.may_allow(&routes.policies, spec, options),
+            None => self.fallbacks.may_allow_without_topology(spec, options),
+        }
     }
 
     /// Runs a validated check, or the reservation that `options` describe. The circuit breaker counts it as timed
@@ -348,23 +361,9 @@ impl Dispatcher {
         let retry = if spec.always_waits {
             RetryState::for_operation(self, deadline)
         } else {
-            RetryState::for_check(self, deadline)
+            RetryState::for_check(self, spec, deadline)
         };
         self.decide_on_shards(spec, retry, deadline, Some(overdue_at), options).await
-    }
-
-    /// Returns the deadline for a refund, settlement or reset that starts now. `custom` is the caller's own, if any.
-    pub(crate) fn operation_deadline(&self, custom: Option<Duration>) -> Instant {
-        Instant::now() + custom.map_or(self.operation_timeout(), response_timeout)
-    }
-
-    fn operation_timeout(&self) -> Duration {
-        self.deadline.max(caps::OPERATION_TIMEOUT)
-    }
-
-    /// Returns the deadline for a check that starts at `now`. `custom` is the caller's own deadline, if any.
-    pub(crate) fn deadline_from(&self, now: Instant, custom: Option<Duration>) -> Instant {
-        now + custom.map_or(self.deadline, response_timeout)
     }
 
     /// Returns the latest topology, which is empty until the first one has arrived.
@@ -388,13 +387,6 @@ impl Dispatcher {
             drop(wait.await);
         }
     }
-}
-
-/// Returns the part of `deadline` that the cluster has to respond in. The rest is a margin for waking the caller in
-/// time.
-pub(crate) fn response_timeout(deadline: Duration) -> Duration {
-    let deadline = deadline.min(caps::DEADLINE_MAX);
-    deadline - caps::WAKEUP_MARGIN.min(deadline / 8)
 }
 
 /// Converts the response to a check or a reservation into a [`Decision`].

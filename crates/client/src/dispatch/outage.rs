@@ -1,6 +1,6 @@
 //! Keeps calls with a default wait from piling up in a long outage.
 //!
-//! The default wait of an adjustment, a reservation or a correction outlasts an election, and so an open circuit breaker.
+//! The default wait of a check that fails closed, an adjustment, a reservation or a correction outlasts an election, and so an open circuit breaker.
 //! Once a shard has been silent for that whole wait, such calls fail at once, and corrections go on in the background.
 //! The breaker's probes find the end of the outage. A call with its own deadline always waits.
 

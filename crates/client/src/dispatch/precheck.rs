@@ -64,7 +64,8 @@ impl Dispatcher {
             return None;
         }
         let options = FallbackOptions { fallback: Some(Fallback::FailClosed), ..FallbackOptions::default() };
-        let peeked = multi_shard::run_boxed(self, &mut peek, RetryState::for_check(self, deadline), deadline, options);
+        let retry = RetryState::for_check(self, &peek, deadline);
+        let peeked = multi_shard::run_boxed(self, &mut peek, retry, deadline, options);
         // The endpoints may be reachable where the leaders are not, so they keep most of a long deadline.
         let now = Instant::now();
         let give_up = now + self.deadline.min(deadline.saturating_duration_since(now) / 2);

@@ -83,7 +83,7 @@ impl Dispatcher {
         if timeout_at(deadline, join_all(releases.iter_mut().map(watch::Receiver::changed))).await.is_err() {
             return Ok(first);
         }
-        let retry = RetryState::for_check(self, deadline);
+        let retry = RetryState::for_check(self, &again, deadline);
         // After a failure, the client gives back whatever the cluster may still grant, so the denial stands.
         Ok(self.decide_on_shards(&mut again, retry, deadline, Some(deadline), options).await.unwrap_or(first))
     }

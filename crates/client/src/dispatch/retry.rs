@@ -3,7 +3,7 @@
 //!
 //! An overloaded shard rejects commands immediately, and the client normally passes that error straight to the caller,
 //! because retries would prolong the overload. Only two kinds of call retry, with exponential backoff and full jitter:
-//! checks that have more time left than the slow-call threshold, and calls that no request is blocked on, such as
+//! checks whose own deadline leaves more time than the slow-call threshold, and calls that no request is blocked on, such as
 //! refunds.
 
 use std::sync::PoisonError;
@@ -16,6 +16,7 @@ use super::Dispatcher;
 use crate::error::Error;
 use crate::queue::outcome::{Failure, Outcome};
 use crate::telemetry::observe;
+use crate::types::check_spec::CheckSpec;
 
 /// The retry state of one call.
 pub(crate) struct RetryState<'a> {
@@ -30,20 +31,16 @@ pub(crate) struct RetryState<'a> {
 
 impl<'a> RetryState<'a> {
     /// Returns the state for a check, which retries an overload rejection only while it has more time left than the
-    /// slow-call threshold.
-    pub(crate) fn for_check(dispatcher: &'a Dispatcher, deadline: Instant) -> RetryState<'a> {
-        RetryState {
-            dispatcher,
-            deadline,
-            fail_fast_margin: dispatcher.engine.slow_call_threshold.get(),
-            rejections: 0,
-            routes_version: 0,
-        }
+    /// slow-call threshold, and never under a default deadline.
+    pub(crate) fn for_check(dispatcher: &'a Dispatcher, spec: &CheckSpec<'_>, deadline: Instant) -> RetryState<'a> {
+        let fail_fast_margin =
+            if spec.outwaits_election { Duration::MAX } else { dispatcher.engine.slow_call_threshold.get() };
+        RetryState { fail_fast_margin, ..RetryState::for_operation(dispatcher, deadline) }
     }
 
     /// Returns the state for a call that no request is blocked on. It retries overload rejections until its deadline.
     pub(crate) fn for_operation(dispatcher: &'a Dispatcher, deadline: Instant) -> RetryState<'a> {
-        RetryState { fail_fast_margin: Duration::ZERO, ..RetryState::for_check(dispatcher, deadline) }
+        RetryState { dispatcher, deadline, fail_fast_margin: Duration::ZERO, rejections: 0, routes_version: 0 }
     }
 
     /// Records the current routes version. Call this before each attempt.
@@ -90,10 +87,15 @@ impl Dispatcher {
 
     /// Returns `Ok` with the final error if a check should give up after `failure`, and gives `failure` back if the
     /// check should retry.
-    pub(crate) fn give_up_or_retry(&self, deadline: Instant, failure: Failure) -> Result<Error, Failure> {
+    pub(crate) fn give_up_or_retry(
+        &self,
+        spec: &CheckSpec<'_>,
+        deadline: Instant,
+        failure: Failure,
+    ) -> Result<Error, Failure> {
         match failure {
             Failure::Final(error) => Ok(error),
-            Failure::Overloaded(error) if !self.has_long_deadline(deadline) => Ok(error),
+            Failure::Overloaded(error) if spec.outwaits_election || !self.has_long_deadline(deadline) => Ok(error),
             retryable => Err(retryable),
         }
     }

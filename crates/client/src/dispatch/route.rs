@@ -82,11 +82,17 @@ impl Dispatcher {
         self.involves(spec, Property::Concurrency) && !spec.peek
     }
 
+    /// Returns whether a grant of `spec` that its caller does not get would appear on an invoice.
+    #[inline]
+    pub(super) fn is_billed(&self, spec: &CheckSpec<'_>) -> bool {
+        self.involves(spec, Property::Billed) && !spec.peek && !spec.shadow
+    }
+
     /// Returns whether a check needs [`decide`](Self::decide) from the start: it may be decided in parts, or it has a
     /// permit or a charge that must be given back if the caller never gets it.
     #[inline]
     pub(crate) fn needs_slow_path(&self, spec: &CheckSpec<'_>) -> bool {
-        self.may_split(spec) || self.takes_permit(spec) || spec.late.is_some()
+        self.may_split(spec) || self.takes_permit(spec) || spec.late.is_some() || self.is_billed(spec)
     }
 
     /// Calls `f` with the policy called `name` in the latest policy set, if there is one.

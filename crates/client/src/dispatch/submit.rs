@@ -65,11 +65,14 @@ impl Dispatcher {
     }
 
     /// Rejects a check if the shard's circuit breaker is open, unless the check is an `acquire` or has a long deadline.
+    /// The long default holds only until the shard has an outage.
     fn admit(&self, spec: &CheckSpec<'_>, queue: &Queue, deadline: Instant) -> Result<(), Failure> {
-        match queue.gate.error() {
-            Some(error) if !spec.always_waits && !self.has_long_deadline(deadline) => Err(Failure::Final(error)),
-            _ => Ok(()),
-        }
+        let Some(error) = queue.gate.error().filter(|_| !spec.always_waits) else { return Ok(()) };
+        let waits = match spec.outwaits_election {
+            true => queue.gate.error_after(self.fail_closed_deadline).is_none(),
+            false => self.has_long_deadline(deadline),
+        };
+        if waits { Ok(()) } else { Err(Failure::Final(error)) }
     }
 
     /// Returns the error of an open circuit breaker of any shard of `spec`.

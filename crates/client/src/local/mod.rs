@@ -6,3 +6,4 @@ pub(crate) mod denied_keys;
 pub(crate) mod fallback;
 pub(crate) mod in_flight;
 pub(crate) mod leases;
+pub(crate) mod policy_file;

@@ -163,7 +163,7 @@ pub(crate) struct BreakerGate {
 /// The evidence for a [long outage](crate::dispatch::outage).
 #[derive(Debug, Default)]
 struct Silence {
-    /// The time since which the shard has answered nothing, not even late, while the breaker is open.
+    /// The time since which the shard has answered nothing within [`caps::OUTAGE_LATENCY`], while the breaker is open.
     since: Option<Instant>,
     /// The deadline of the latest peek in a frame that stands for waiting unary calls.
     watched_until: Option<Instant>,

@@ -138,6 +138,9 @@ pub struct CheckSpec<'a> {
     /// Whether the check waits out an open circuit breaker or an overloaded shard however short its deadline is, as
     /// `acquire` does.
     pub(crate) always_waits: bool,
+    /// Whether the check has the default deadline of one that fails closed. It then ignores an open circuit breaker until
+    /// that has become an outage.
+    pub(crate) outwaits_election: bool,
     /// Whether this is the reservation of a lease, which the leader refuses for a key with an override.
     pub(crate) is_lease: bool,
     /// Whether this is a peek whose denial is the answer to a check.

@@ -37,16 +37,19 @@ pub(crate) enum Property {
     Blocking,
     /// The policy falls back to a local share.
     LocalFallback,
+    /// The policy records usage, and may spend credits.
+    Billed,
 }
 
 impl Property {
-    const ALL: [Property; 3] = [Property::Concurrency, Property::Blocking, Property::LocalFallback];
+    const ALL: [Property; 4] = [Property::Concurrency, Property::Blocking, Property::LocalFallback, Property::Billed];
 
     fn is_in(self, policy: &PolicyDef) -> bool {
         match self {
             Property::Concurrency => policy.algorithm.is_concurrency(),
             Property::Blocking => policy.block_for.is_some(),
             Property::LocalFallback => matches!(policy.on_unavailable, OnUnavailable::Local { .. }),
+            Property::Billed => policy.record_usage,
         }
     }
 }
@@ -66,14 +69,16 @@ impl LostPolicies {
         if !is_replaced && self.0.is_empty() {
             return None;
         }
-        let setting = |policy: &PolicyDef| match policy.mode {
-            Mode::Enforce => (policy.name.clone(), policy.on_unavailable),
-            _ => (policy.name.clone(), OnUnavailable::FailOpen),
-        };
+        let setting = |policy: &PolicyDef| (policy.name.clone(), outage_setting(policy));
         let mut lost = if is_replaced { before.set.iter().map(setting).collect() } else { self.0.clone() };
         lost.retain(|name, _| now.find(name).is_none());
         Some(LostPolicies(lost))
     }
+}
+
+/// Returns what `policy` does in an outage. One that is not enforced refuses nothing.
+pub(crate) fn outage_setting(policy: &PolicyDef) -> OnUnavailable {
+    if policy.mode == Mode::Enforce { policy.on_unavailable } else { OnUnavailable::FailOpen }
 }
 
 /// A cluster's policy set, indexed by name.

@@ -354,36 +354,33 @@ async fn local_grant_cannot_be_refunded_through_another_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_policy_fails_open_only_on_request_and_a_misspelled_one_never() {
+async fn lost_policy_follows_its_fallback_and_a_misspelled_one_stays_an_error() {
     let window = || AlgorithmDef::FixedWindow { limit: 1, window: Micros(3_600_000_000) };
     let open = || fake::with_fallback("open", window(), OnUnavailable::FailOpen);
     let closed = || fake::with_fallback("closed", window(), OnUnavailable::FailClosed);
     let (unknown, unavailable) = (Err(ErrorKind::UnknownPolicy), Err(ErrorKind::Unavailable));
-    for is_outage in [false, true] {
-        let (fake, other) = (Fake::new(1), Fake::new(1));
-        fake.apply_defs(vec![open(), closed()]);
-        other.set_cluster(7);
-        let wire = FaultyWire::new(&fake, Faults::default());
-        let client = fake.builder().lost_policies_as_outage(is_outage).connect_over(wire.clone(), 1).await.unwrap();
-        let outcomes = || {
-            let checks = [client.check("open", "k"), client.check("closed", "k")];
-            let checks = checks.into_iter().chain([client.check("opne", "k").on_unavailable(Fallback::FailOpen)]);
-            futures::future::join_all(
-                checks.map(|check| async { check.await.map(|it| it.decided_by).map_err(|it| it.kind()) }),
-            )
-        };
-        wire.faults().other_cluster = Some((fake::Nodes::clone(&other), 3));
-        fake.set_all_down(true);
-        sleep(Duration::from_secs(10)).await;
-        let lost = if is_outage { [Ok(DecidedBy::FailOpen), unavailable, unknown] } else { [unknown; 3] };
-        assert_eq!(outcomes().await, lost);
-        for (policies, of_open) in [(vec![open(), closed()], Ok(DecidedBy::Cluster)), (vec![closed()], unknown)] {
-            other.apply_defs(policies);
-            sleep(Duration::from_secs(1)).await;
-            assert_eq!(outcomes().await, [of_open, Ok(DecidedBy::Cluster), unknown]);
-        }
-        other.apply_defs(Vec::new());
+    let (fake, other) = (Fake::new(1), Fake::new(1));
+    fake.apply_defs(vec![open(), closed()]);
+    other.set_cluster(7);
+    let wire = FaultyWire::new(&fake, Faults::default());
+    let client = fake.builder().connect_over(wire.clone(), 1).await.unwrap();
+    let outcomes = || {
+        let checks = [client.check("open", "k"), client.check("closed", "k")];
+        let checks = checks.into_iter().chain([client.check("opne", "k").on_unavailable(Fallback::FailOpen)]);
+        futures::future::join_all(
+            checks.map(|check| async { check.await.map(|it| it.decided_by).map_err(|it| it.kind()) }),
+        )
+    };
+    wire.faults().other_cluster = Some((fake::Nodes::clone(&other), 3));
+    fake.set_all_down(true);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(outcomes().await, [Ok(DecidedBy::FailOpen), unavailable, unknown]);
+    for (policies, of_open) in [(vec![open(), closed()], Ok(DecidedBy::Cluster)), (vec![closed()], unknown)] {
+        other.apply_defs(policies);
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(outcomes().await[2], if is_outage { Ok(DecidedBy::FailOpen) } else { unknown });
+        assert_eq!(outcomes().await, [of_open, Ok(DecidedBy::Cluster), unknown]);
     }
+    other.apply_defs(Vec::new());
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(outcomes().await, [unknown; 3]);
 }

@@ -129,7 +129,7 @@ async fn request_that_is_refused_before_it_is_sent_is_never_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn explicit_deadline_obeys_the_breaker_and_the_default_outwaits_it() {
+async fn explicit_deadline_obeys_the_breaker_and_the_default_outwaits_only_an_election() {
     let (cluster, client) = start().await;
     let (default, explicit) = (Instance::new(&client), Instance::new(&client).with(|layer| layer.deadline(SECOND)));
     cluster.hang();
@@ -140,8 +140,15 @@ async fn explicit_deadline_obeys_the_breaker_and_the_default_outwaits_it() {
         waits.push(start.elapsed().as_millis());
     }
     assert!(waits.iter().all(|wait| *wait <= 1_000) && waits[5..] == [0; 5], "{waits:?}");
+    sleep(3 * SECOND).await;
+    let start = Instant::now();
+    assert_eq!((default.send("refused", false).await, start.elapsed().as_millis()), (503, 0));
+    cluster.release();
+    sleep(40 * SECOND).await;
+
+    cluster.hang();
     let resume = async {
-        sleep(3 * SECOND).await;
+        sleep(2 * SECOND).await;
         cluster.release();
     };
     assert_eq!(tokio::join!(default.send("patient", false), resume).0, 200);

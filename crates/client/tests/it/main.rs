@@ -10,6 +10,7 @@ mod calls;
 mod corrections;
 mod credentials;
 mod credits;
+mod defaults;
 mod denial_cache;
 mod dialing;
 mod failover;

@@ -16,13 +16,10 @@ pub(crate) struct Cluster {
     /// Nodes to contact, as host:port,host:port; a bare port reuses the previous host
     #[arg(long, env = "QUORATE_ENDPOINTS", value_name = "NODES", default_value = "127.0.0.1:7600,7601,7602")]
     pub(crate) endpoints: String,
-    /// Time that a check waits for the cluster, before the policy's on_unavailable decides
-    #[arg(long, env = "QUORATE_GATEWAY_DEADLINE", value_name = "DURATION", default_value = "1s")]
+    /// Time that a check waits for the cluster, before the policy's on_unavailable decides [default: 1s, or 3s if it fails closed]
+    #[arg(long, env = "QUORATE_GATEWAY_DEADLINE", value_name = "DURATION")]
     #[arg(value_parser = values::nonzero_duration)]
-    pub(crate) deadline: Duration,
-    /// Treat a cluster that has lost its policies as unavailable, so that checks can fail open
-    #[arg(long, env = "QUORATE_GATEWAY_LOST_POLICIES_AS_OUTAGE", value_parser = values::boolean)]
-    pub(crate) lost_policies_as_outage: bool,
+    pub(crate) deadline: Option<Duration>,
     /// Connect over TLS, trusting the CAs in this PEM file
     #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
@@ -83,8 +80,7 @@ impl Cluster {
             ));
         }
         let mut admin = Admin::new([&self.endpoints]).map_err(|why| Error::setting("QUORATE_ENDPOINTS", why))?;
-        let builder = Client::builder().endpoints([&self.endpoints]).deadline(self.deadline);
-        let mut builder = builder.lost_policies_as_outage(self.lost_policies_as_outage);
+        let mut builder = Client::builder().endpoints([&self.endpoints]).gateway_deadline(self.deadline);
         if let Some(tls) = tls {
             (builder, admin) = (builder.tls(tls.clone()), admin.tls(tls));
         }

@@ -93,16 +93,17 @@ impl Check {
         &self,
         client: &Client,
         headers: &Headers,
-        deadline: Duration,
+        deadline: Option<Duration>,
     ) -> Option<Result<Decision, Error>> {
         if self.kind == Kind::Peek {
-            return client.check_many([self.spec()]).deadline(deadline).await.pop();
+            let peek = client.check_many([self.spec()]);
+            return deadline.into_iter().fold(peek, quorate_client::CheckMany::deadline).await.pop();
         }
         let check = client.check_all(self.limits.iter().map(OwnedLimit::borrowed));
         let check = if headers.refunds_if_late { check.refund_if_late() } else { check };
         let check = match headers.identity() {
             Some(id) => check.request_id(id),
-            None => check.deadline(deadline),
+            None => deadline.into_iter().fold(check, quorate_client::Check::deadline),
         };
         Some(self.max_delay.into_iter().fold(check, quorate_client::Check::max_delay).await)
     }

@@ -42,8 +42,6 @@ pub(super) const VERIFY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const VERIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum deadline of a check whose client still has to connect.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Default deadline of a batched check.
-pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The `Retry-After` of a 503.
 pub(super) const RETRY_AFTER_SECONDS: u64 = 1;
 

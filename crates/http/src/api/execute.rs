@@ -24,7 +24,7 @@ use super::request::{Headers, RequestId, is_attempt_only};
 use super::response::{
     self, AdjustedView, DecisionView, HandleView, RenewedView, ResetView, Response, SettledView, StateView,
 };
-use super::{attempt, caps};
+use super::{attempt, caps, policy_header};
 use crate::caps::REMOTE_REFUSAL_LOG_INTERVAL;
 use crate::metrics::Responses;
 use crate::throttle::Throttle;
@@ -58,7 +58,7 @@ pub(super) struct Executor {
     callers: Callers,
     /// For callers without a client.
     responder: Responder,
-    deadline: Duration,
+    deadline: Option<Duration>,
     /// One permit for each of [`caps::TEMPORARY_CLIENTS`].
     temporary_clients: Semaphore,
     /// One permit for each of [`caps::BATCHED_CALLS`].
@@ -320,6 +320,9 @@ impl Executor {
             Ok((decision, handle)) => {
                 let mut response = decided(responder, check, &decision, handle.as_ref());
                 attempt::confirm(headers, caller, &mut response);
+                if let Some(caller) = caller {
+                    policy_header::add(&caller.client, check.policies(), &mut response);
+                }
                 if decision.degraded {
                     NotServed::mark(&mut response, Reason::Unavailable, "");
                 }
@@ -345,7 +348,7 @@ impl Executor {
             return None;
         }
         let is_connecting = caller.client.topology().shards.is_empty();
-        let deadline = if is_connecting { self.deadline.max(caps::CONNECT_TIMEOUT) } else { self.deadline };
+        let deadline = if is_connecting { self.deadline.max(Some(caps::CONNECT_TIMEOUT)) } else { self.deadline };
         match check.send(&caller.client, headers, deadline).await? {
             Err(error) if error.kind() == ErrorKind::Forbidden && !error.may_have_charged() => None,
             result => Some(result),

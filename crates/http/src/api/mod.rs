@@ -22,6 +22,7 @@ mod execute;
 mod fields;
 mod json;
 mod options;
+mod policy_header;
 mod problem;
 mod remote_callers;
 mod request;

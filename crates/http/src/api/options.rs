@@ -5,7 +5,6 @@ use std::time::Duration;
 use quorate_client::Tls;
 use quorate_client::layer::Dialect;
 
-use super::caps;
 use super::remote_callers::RemoteCallers;
 
 /// The settings of an [`Api`](super::Api). They include no credentials, because callers bring their own.
@@ -14,9 +13,9 @@ pub struct Options {
     pub endpoints: Vec<String>,
     pub trust: Option<Tls>,
     pub allow_plaintext_token: bool,
-    pub deadline: Duration,
+    /// The deadline of all checks, in place of the defaults.
+    pub deadline: Option<Duration>,
     pub dialects: Vec<Dialect>,
-    pub lost_policies_as_outage: bool,
     pub remote_callers: RemoteCallers,
 }
 
@@ -27,9 +26,8 @@ impl Options {
             endpoints,
             trust: None,
             allow_plaintext_token: false,
-            deadline: caps::CHECK_TIMEOUT,
+            deadline: None,
             dialects: vec![Dialect::XRateLimit],
-            lost_policies_as_outage: false,
             remote_callers: RemoteCallers::NoneInPlaintext,
         }
     }

@@ -31,6 +31,10 @@ pub fn command(name: &str) -> Command {
         // Keep the developer's own contexts out of the test.
         command.env("XDG_CONFIG_HOME", concat!(env!("CARGO_MANIFEST_DIR"), "/no-config"));
     }
+    // Tests reuse ports, so no program may know the policies of an earlier cluster.
+    static PROGRAMS: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
+    let cache = format!("{}-{}", std::process::id(), PROGRAMS.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
+    command.env("XDG_CACHE_HOME", std::env::temp_dir().join("quorate-test-caches").join(cache));
     command
 }
 

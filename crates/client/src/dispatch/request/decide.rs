@@ -34,11 +34,13 @@ impl Dispatcher {
     ) -> Result<Decision, Error> {
         let start = observe::start_timer();
         let has_fallback = self.may_allow(&spec, options);
-        let default_timeout = if has_fallback { self.deadline } else { self.deadline.max(caps::LIMITS_TIMEOUT) };
+        let least =
+            if options.reserve.is_some() { caps::LIMITS_TIMEOUT } else { response_timeout(caps::FAIL_CLOSED_DEADLINE) };
+        let default_timeout = if has_fallback { self.deadline } else { self.deadline.max(least) };
         let deadline = Instant::now() + timeout.map_or(default_timeout, response_timeout);
-        // The longer default outlasts an election, so it outwaits an open breaker too.
+        // The longer default outlasts an election, so it outwaits an open breaker until that has become an outage.
         let obeys_breaker = has_fallback || timeout.is_some();
-        request.unary.default_wait = (options.reserve.is_some() && !obeys_breaker).then_some(default_timeout);
+        request.unary.default_wait = (!obeys_breaker).then_some(default_timeout);
         let result = async {
             self.admit_request(&mut spec, deadline, obeys_breaker).await?;
             let _guard = self.enter(deadline).await?;

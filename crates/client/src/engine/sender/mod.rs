@@ -114,6 +114,8 @@ pub(crate) struct ShardSender {
     breaker: Breaker,
     /// The time since which commands have waited, and the shard has answered none.
     waiting_since: Option<Instant>,
+    /// The time since which every response has been too slow.
+    slow_since: Option<Instant>,
     /// The outage that has opened the breaker, until the other shards are told of it.
     new_outage: Option<outage::Outage>,
     /// Whether the queue may be non-empty, and a lower bound on the first timeout in it.
@@ -146,6 +148,7 @@ impl ShardSender {
             progress: Progress::default(),
             breaker: Breaker::default(),
             waiting_since: None,
+            slow_since: None,
             new_outage: None,
             queued: false,
             queue_deadline: None,
@@ -419,10 +422,8 @@ impl ShardSender {
     /// Reports the response to `attempt` to the circuit breaker. Only a timely response counts toward closing it.
     fn record_response(&mut self, attempt: Attempt, ctx: &mut SendContext<'_>) {
         self.waiting_since = None;
-        if self.breaker.is_open() {
-            self.queue.gate.start_silence(ctx.now);
-        }
         let latency = ctx.now.saturating_duration_since(attempt.at);
+        self.track_latency(latency, ctx);
         if self.breaker.record_response(latency, ctx.slow_call_threshold, ctx.now) {
             if quorate_core::planted!(BreakerStaysOpen) {
                 return self.record_success();

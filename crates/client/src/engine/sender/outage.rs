@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::last_failure::{LastFailure, breaker_open};
 use super::{SendContext, ShardSender};
+use crate::caps;
 use crate::queue::breaker::Breaker;
 
 /// The outage of one shard, which may be that of its nodes.
@@ -59,6 +60,21 @@ impl ShardSender {
             self.waiting_since.get_or_insert(now);
         } else {
             self.waiting_since = None;
+        }
+    }
+
+    /// Ends the shard's silence after a response, unless that has taken too long. A shard that stays so slow has an outage.
+    pub(super) fn track_latency(&mut self, latency: Duration, ctx: &SendContext<'_>) {
+        if latency <= caps::OUTAGE_LATENCY.max(ctx.slow_call_threshold) {
+            self.slow_since = None;
+            if self.breaker.is_open() {
+                self.queue.gate.start_silence(ctx.now);
+            }
+            return;
+        }
+        let since = *self.slow_since.get_or_insert(ctx.now);
+        if ctx.now - since >= caps::FAIL_CLOSED_DEADLINE && self.breaker.open(ctx.now) {
+            self.fail_fast(self.last_failure.as_ref(), since);
         }
     }
 

@@ -36,7 +36,8 @@ use crate::telemetry::observe;
 use crate::time::ClusterTime;
 use crate::types::check_spec::{CheckSpec, Limit};
 use crate::types::decision::{DecidedBy, Decision};
-use crate::types::policies::{LostPolicies, Policies};
+use crate::types::policies::{LostPolicies, Policies, outage_setting};
+use crate::types::topology::Topology;
 
 /// The outcome of a check if the cluster does not respond in time. Setting it on a call overrides the policies'
 /// `on_unavailable`.
@@ -89,9 +90,10 @@ pub(crate) struct FallbackOptions {
 pub(crate) struct FallbackSettings {
     /// The settings that replace the policies' own, by policy name.
     pub(crate) overrides: HashMap<String, OnUnavailable>,
-    /// The policies that fail open while the client knows no policy.
+    /// The policies that fail open while neither the cluster nor `remembered` has told them.
     pub(crate) open_until_connected: HashSet<String>,
-    pub(crate) lost_policies_as_outage: bool,
+    /// The policies that an earlier process on this machine has had.
+    pub(crate) remembered: Option<Arc<Policies>>,
 }
 
 /// Decides the checks that the cluster does not answer.
@@ -152,17 +154,17 @@ impl Fallbacks {
     /// or if the check fails closed.
     pub(crate) fn decide(
         &self,
-        routes: &Routes,
+        (policies, topology): (&Policies, &Topology),
         time: &ClusterTime,
         spec: &mut CheckSpec<'_>,
         options: FallbackOptions,
         error: Error,
     ) -> Result<Decision, Error> {
         // Resolve the policies again: they may have changed since the check was sent.
-        if !error.kind().is_unavailable() || spec.resolve(&routes.policies).is_err() {
+        if !error.kind().is_unavailable() || spec.resolve(policies).is_err() {
             return Err(error);
         }
-        let set = &routes.policies.set;
+        let set = &policies.set;
         let mut strictest = Fallback::FailOpen;
         let mut local: SmallVec<[usize; 1]> = SmallVec::new();
         for (ordinal, limit) in spec.limits.iter().enumerate() {
@@ -187,7 +189,7 @@ impl Fallbacks {
             Fallback::Local => {
                 let share_of =
                     |policy: &PolicyDef, clients| share::LocalShare::of(self.on_unavailable(policy), clients);
-                let table = (&*routes.policies, &*routes.topology);
+                let table = (policies, topology);
                 let local_part = self.local.decide(table, share_of, time, now, (spec, &local), options.reserve);
                 let (receipt, core) = match local_part {
                     Ok(decided) => decided,
@@ -218,20 +220,45 @@ impl Fallbacks {
         }
     }
 
-    /// Like [`decide`](Self::decide), before the first topology has arrived. The policies are unknown, so only
-    /// the builder's settings count, and only `fail_open` can allow the check: an unknown limit has no local share.
+    pub(crate) fn has_remembered_policies(&self) -> bool {
+        self.settings.remembered.is_some()
+    }
+
+    /// Like [`may_allow`](Self::may_allow), before the first topology has arrived.
+    pub(crate) fn may_allow_without_topology(&self, spec: &CheckSpec<'_>, options: FallbackOptions) -> bool {
+        let setting = |name| self.by_name(name, |name| self.assumed(name));
+        let fallback = |name| options.fallback.or_else(|| setting(name)).unwrap_or(Fallback::FailClosed);
+        spec.limits.iter().all(|limit| fallback(limit.policy) != Fallback::FailClosed)
+    }
+
+    /// Like [`decide`](Self::decide), before the first topology has arrived. Unless all policies are remembered, only
+    /// `fail_open` can allow the check: an unknown limit has no local share.
     pub(crate) fn decide_without_topology(
         &self,
-        spec: &CheckSpec<'_>,
+        time: &ClusterTime,
+        spec: &mut CheckSpec<'_>,
         options: FallbackOptions,
         error: Error,
     ) -> Result<Decision, Error> {
-        let assumed = |name: &str| self.settings.open_until_connected.contains(name).then_some(OnUnavailable::FailOpen);
-        self.fail_open_by_name(spec, options, error, assumed)
+        let has_all = |policies: &&Policies| spec.limits.iter().all(|limit| policies.named(limit.policy).is_some());
+        match self.settings.remembered.as_deref().filter(has_all) {
+            Some(policies) => self.decide((policies, &Topology::default()), time, spec, options, error),
+            None => self.fail_open_by_name(spec, options, error, |name| self.assumed(name)),
+        }
     }
 
-    /// Like [`decide`](Self::decide), for a check that has failed for an unknown policy. That is an outage only if the builder
-    /// says so, and if the cluster has lost each policy that it lacks.
+    /// Returns the setting of the policy `name` before the first topology has arrived.
+    fn assumed(&self, name: &str) -> Option<OnUnavailable> {
+        let remembered = self.settings.remembered.as_ref().and_then(|policies| policies.named(name));
+        remembered.map(outage_setting).or(self
+            .settings
+            .open_until_connected
+            .contains(name)
+            .then_some(OnUnavailable::FailOpen))
+    }
+
+    /// Like [`decide`](Self::decide), for a check that has failed for an unknown policy. That is an outage if the cluster
+    /// has replaced one that had each policy that it lacks.
     pub(crate) fn decide_lost(
         &self,
         policies: &Policies,
@@ -240,21 +267,24 @@ impl Fallbacks {
         options: FallbackOptions,
         error: Error,
     ) -> Result<Decision, Error> {
-        let has_none = policies.set.iter().next().is_none();
+        let is_replaced =
+            |earlier: &&Policies| earlier.cluster != policies.cluster && policies.set.as_slice().is_empty();
+        let earlier = self.settings.remembered.as_deref().filter(is_replaced);
+        let last_known = |name: &str| lost.get(name).or_else(|| earlier?.named(name).map(outage_setting));
         let mut unknown = spec.limits.iter().map(|limit| limit.policy).filter(|name| policies.find(name).is_none());
-        let is_lost = |name: &str| has_none || lost.get(name).is_some();
         let first = match unknown.next() {
-            Some(first) if self.settings.lost_policies_as_outage && is_lost(first) && unknown.all(is_lost) => first,
+            Some(first) if last_known(first).is_some() && unknown.all(|name| last_known(name).is_some()) => first,
             _ => return Err(error),
         };
         let text = format!("the cluster has lost the policy {first:?}; apply the policies, or restore a backup");
         let outage = Error::new(ErrorKind::Unavailable, text).charged(error.may_have_charged()).caused_by(error);
-        let own_setting = |name: &str| match policies.named(name) {
-            Some(policy) if policy.mode == Mode::Enforce => Some(policy.on_unavailable),
-            Some(_) => Some(OnUnavailable::FailOpen),
-            None => lost.get(name),
-        };
+        let own_setting = |name: &str| policies.named(name).map(outage_setting).or_else(|| last_known(name));
         self.fail_open_by_name(spec, options, outage, own_setting)
+    }
+
+    /// Returns the builder's override for the policy `name`, or else its `own_setting`.
+    fn by_name(&self, name: &str, own_setting: impl Fn(&str) -> Option<OnUnavailable>) -> Option<Fallback> {
+        self.settings.overrides.get(name).copied().or_else(|| own_setting(name)).map(Fallback::from)
     }
 
     /// Allows a check whose policies cannot be resolved, if all its limits fail open. `own_setting` returns that of a policy.
@@ -265,8 +295,7 @@ impl Fallbacks {
         error: Error,
         own_setting: impl Fn(&str) -> Option<OnUnavailable>,
     ) -> Result<Decision, Error> {
-        let by_name =
-            |name: &str| self.settings.overrides.get(name).copied().or_else(|| own_setting(name)).map(Fallback::from);
+        let by_name = |name: &str| self.by_name(name, &own_setting);
         let setting =
             |limit: &Limit<'_>| options.fallback.or_else(|| by_name(limit.policy)).unwrap_or(Fallback::FailClosed);
         if !error.kind().is_unavailable() || spec.limits.iter().any(|limit| setting(limit) != Fallback::FailOpen) {

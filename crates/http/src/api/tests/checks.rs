@@ -291,3 +291,24 @@ async fn denial_has_the_problem_type_of_its_draft() {
     let (_, api) = start_with(&Options { dialects: vec![Dialect::Draft10], ..Options::new(Vec::new()) });
     assert_eq!(check_as(&api, "good", "wallet").await.body["violated-policies"], json!(["wallet"]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn decision_says_what_each_policy_does_in_an_outage_and_whether_it_is_billed() {
+    let (fake, api) = start();
+    let policy =
+        |name, rest| format!("{{ name = '{name}', algorithm = 'fixed_window', limit = 1, window = '1d', {rest} }}");
+    let all = [
+        policy("a", "record_usage = true"),
+        policy("b", "on_unavailable = 'fail_open'"),
+        policy("c", "on_unavailable = 'local'"),
+        policy("d", "mode = 'shadow'"),
+        "{ name = 'e', algorithm = 'concurrency', limit = 1, ttl = '1m' }".to_owned(),
+    ];
+    fake.nodes.apply_toml(&format!("policy = [{}]", all.join(", "))).unwrap();
+    let body = json!({ "limits": (["b", "a", "c", "d", "e"].map(|policy| json!({ "policy": policy, "key": "k" }))) });
+    for status in [200, 429] {
+        let answer = post(&api, "/v1/check", &[], &body).await;
+        assert_eq!(answer.status, status);
+        assert_eq!(answer.headers["quorate-policies"], "open, closed;billed, local, open, closed;permit");
+    }
+}
