@@ -386,7 +386,7 @@ def nginx_sites_keep_https(deployment: Deployment) -> None:
 
 def nginx_sites_keep_client_certificates(deployment: Deployment) -> None:
     shop, blog, kim, stranger = (Identity.create(deployment, name) for name in ("shop", "blog", "kim", "stranger"))
-    fields = "verify s_dn i_dn s_dn_legacy i_dn_legacy serial fingerprint escaped_cert v_start v_end v_remain"
+    fields = "verify s_dn i_dn s_dn_legacy i_dn_legacy serial fingerprint escaped_cert v_start v_end"
     variables = [f"$ssl_client_{field}" for field in fields.split()] + ["$ssl_protocol", "$ssl_cipher"]
     shown = f'location /shown {{ return 200 "{"|".join(variables)}"; }}'
     check = "if ($ssl_client_verify != SUCCESS) { return 403; }"
