@@ -76,6 +76,7 @@ async def serve_asgi(client: quorate.Client, call: Json) -> Json:
     """Acts as a server that reports a hang-up and then cancels the request. A cancellation alone is a timeout."""
     answer: Json = {}
     has_left = asyncio.Event()
+    unread: list[asgi.Message] = [{"type": "http.request"}]
 
     async def handle(_: asgi.Scope, __: asgi.Receive, send: asgi.Send) -> None:
         report(call, is_served=True)
@@ -84,6 +85,8 @@ async def serve_asgi(client: quorate.Client, call: Json) -> Json:
         await send({"type": "http.response.body"})
 
     async def receive() -> asgi.Message:
+        if unread:
+            return unread.pop()
         await has_left.wait()
         return {"type": "http.disconnect"}
 

@@ -49,7 +49,7 @@ LIMITS: dict[str, Any] = {
     "key": lambda request: header(request, "customer"),
     "also": [lambda request: header(request, "paced") and quorate.Limit("paced", header(request, "customer"))],
     "request_id": lambda request: header(request, "order"),
-    "refund_on": [422, 500],
+    "refund_on": [422],
 }
 
 
@@ -132,7 +132,7 @@ def drf_view() -> Any:
 
     class View(APIView):
         authentication_classes = ()
-        throttle_classes = (throttle(**LIMITS),)
+        throttle_classes = (throttle(**LIMITS, require_key=True),)
 
         def post(self, request: Any, ending: str) -> Any:
             return django_view(request, ending)

@@ -3,7 +3,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from processes import Cluster, dev_cluster
+from processes import FIRST_PORT, Cluster, dev_cluster
 from quorate import Client
 from quorate.testing import ADAPTER_POLICY, FakeCluster
 
@@ -82,5 +82,5 @@ def client(fake: FakeCluster) -> Iterator[Client]:
 
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[Cluster]:
-    with dev_cluster(24100, POLICIES) as cluster:
+    with dev_cluster(FIRST_PORT, POLICIES) as cluster:
         yield cluster

@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Any
 
 BINARIES = Path(os.environ.get("QUORATE_BINARIES", Path(__file__).parents[3] / "target" / "debug"))
+# The clusters take up to 100 ports from this one.
+FIRST_PORT = int(os.environ.get("PYTHON_FIRST_PORT", "24100"))
 
 
 @contextlib.contextmanager

@@ -1,9 +1,8 @@
 """Limits around an application's own authentication, in the set-ups that the applications of tests/apps do not have."""
 
 import asyncio
-import itertools
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
 from types import ModuleType
@@ -22,7 +21,6 @@ from django.http import HttpResponse, StreamingHttpResponse
 from django.test import override_settings
 from django.urls import clear_url_caches, path
 from fastapi.testclient import TestClient
-from starlette.testclient import WebSocketDenialResponse
 
 import quorate.asgi
 import quorate.django
@@ -32,12 +30,12 @@ import quorate.wsgi
 from quorate import Client, InvalidError, Limit
 from quorate.testing import FakeCluster
 from test_client import eventually
-from test_web import asgi, dependency, drf, over_wsgi, wsgi
+from test_web import asgi, dependency, direct, drf, over_wsgi, wsgi
 
 ADDRESS = "10.0.0.1"
 PREFLIGHT = {"origin": "https://app.example.com", "access-control-request-method": "GET"}
 LATE_KEY = "only after the check"
-OUTER = {"policy": "two", "if_unchecked": True}
+OUTER = {"policy": "two", "if_unchecked": True, "trusted_proxies": []}
 
 
 def statuses(web: httpx.Client, count: int, url: str = "/", **headers: str) -> list[int]:
@@ -53,7 +51,7 @@ def flask_hook(*limits: dict[str, Any]) -> httpx.Client:
     app.testing = True
     app.get("/")(lambda: "hello")
     for limit in limits:
-        quorate.flask.RateLimit(**limit).init_app(app)
+        quorate.flask.RateLimit(**direct(limit)).init_app(app)
     return over_wsgi(app)
 
 
@@ -142,13 +140,11 @@ def test_flask_view_that_authenticates_in_a_decorator_is_limited_or_warns(
     limit = quorate.flask.RateLimit(client, limits=lambda _: per_user(auth.current_user()))
     limit.init_app(app)
     app.get("/")(auth.login_required(limit(lambda: "hello") if is_decorated else lambda: "hello"))
-    app.wsgi_app = quorate.wsgi.RateLimitMiddleware(app.wsgi_app, client, **OUTER)
     assert statuses(over_wsgi(app), 3, authorization="Bearer right") == [200, 200, 429 if is_decorated else 200]
     assert (caplog.text.count(LATE_KEY), fake.remaining("monthly", "everyone")) == (
         not is_decorated,
         4997 + is_decorated,
     )
-    assert statuses(over_wsgi(app), 3, authorization="Bearer wrong") == [401, 401, 429]
 
 
 def test_flask_limits_can_verify_a_jwt(fake: FakeCluster, client: Client, caplog: pytest.LogCaptureFixture) -> None:
@@ -163,7 +159,6 @@ def test_flask_limits_can_verify_a_jwt(fake: FakeCluster, client: Client, caplog
     app.get("/", endpoint="items")(jwt.jwt_required()(lambda: "hello"))
     app.get("/refresh", endpoint="refresh")(jwt.jwt_required(refresh=True)(lambda: "hello"))
     app.get("/login")(lambda: "hello")
-    app.wsgi_app = quorate.wsgi.RateLimitMiddleware(app.wsgi_app, client, "monthly", if_unchecked=True)
     with app.app_context():
         access, refresh = f"Bearer {jwt.create_access_token('ann')}", f"Bearer {jwt.create_refresh_token('bob')}"
         expired = f"Bearer {jwt.create_access_token('eve', expires_delta=timedelta(hours=-1))}"
@@ -193,7 +188,7 @@ def test_signing_in_is_no_late_key(client: Client, caplog: pytest.LogCaptureFixt
 def test_flask_refunds_and_releases_a_failed_request(fake: FakeCluster, client: Client, is_testing: bool) -> None:
     app = flask.Flask(__name__)
     app.testing = is_testing
-    quorate.flask.RateLimit(client, "monthly", also=["jobs"], refund_on=[500]).init_app(app)
+    quorate.flask.RateLimit(client, "monthly", also=["jobs"], trusted_proxies=[]).init_app(app)
     app.get("/")(lambda: 1 / 0)
     if is_testing:
         with pytest.raises(ZeroDivisionError) as _keeps_the_request:
@@ -214,7 +209,7 @@ def test_drf_response_that_cannot_be_rendered_is_not_billed(
 
     class View(APIView):
         authentication_classes = ()
-        throttle_classes = (throttle(client, "monthly", refund_on=[500]),)
+        throttle_classes = (throttle(client, "monthly", trusted_proxies=[]),)
 
         def get(self, _: object) -> Response:
             return Response(object())
@@ -229,8 +224,8 @@ def test_django_view_is_limited_by_user_and_a_refusal_by_address(
     inner = quorate.django.middleware(client, limits=lambda request: per_user(request.user))
     web = django_site(quorate.django.middleware(client, **OUTER), inner, sign_in)
     assert web.get("/", headers={"user": "ann"}).headers["x-ratelimit-remaining"] == "1"
-    assert (statuses(web, 2, user="ann"), fake.granted("two", ADDRESS)) == ([200, 429], 0)
-    assert statuses(web, 1, user="wrong") + statuses(web, 2, "/nowhere") == [401, 404, 429]
+    assert statuses(web, 1, user="wrong") + statuses(web, 1, "/nowhere") == [401, 429]
+    assert (fake.granted("two", "ann"), fake.granted("two", ADDRESS)) == (1, 2)
     assert [one for one in caplog.records if one.name == "quorate"] == []
 
 
@@ -246,7 +241,7 @@ def test_django_leaves_a_view_to_its_throttle_or_warns(
         return per_user(request.user)
 
     token = type("Token", (), {"authenticate": lambda *_: ("ann", None)})
-    view = type("View", (APIView,), {"get": lambda *_: HttpResponse()}).as_view(
+    view = type("Orders", (APIView,), {"__module__": "shop", "get": lambda *_: HttpResponse()}).as_view(
         authentication_classes=[token], throttle_classes=[throttle(client, limits=limits)] * is_throttled
     )
     web = django_site(sign_in, quorate.django.middleware(client, limits=limits), view=view)
@@ -255,6 +250,7 @@ def test_django_leaves_a_view_to_its_throttle_or_warns(
         not is_throttled,
         4997 + is_throttled,
     )
+    assert ("a request for shop.Orders that" in caplog.text) is not is_throttled
     assert (web.options("/", headers=PREFLIGHT).status_code, fake.remaining("monthly", "everyone")) == (
         200,
         4997 + is_throttled,
@@ -262,130 +258,32 @@ def test_django_leaves_a_view_to_its_throttle_or_warns(
 
 
 def test_django_function_does_no_free_work_for_a_preflight(django_site: Any, client: Client) -> None:
-    web = django_site(quorate.django.middleware(client, "two"))
+    web = django_site(quorate.django.middleware(client, "two", trusted_proxies=[]))
     assert [web.options("/", headers=PREFLIGHT).status_code for _ in range(3)] == [200, 200, 429]
 
 
 @pytest.mark.filterwarnings("ignore:StreamingHttpResponse must consume")
 def test_django_holds_a_permit_while_it_streams(django_site: Any, fake: FakeCluster, client: Client) -> None:
     chunks = (str(fake.remaining("jobs", ADDRESS)) for _ in range(1))
-    web = django_site(quorate.django.middleware(client, "jobs"), view=lambda _: StreamingHttpResponse(chunks))
+    web = django_site(
+        quorate.django.middleware(client, "jobs", trusted_proxies=[]), view=lambda _: StreamingHttpResponse(chunks)
+    )
     assert web.get("/").text == "0"
     eventually(lambda: fake.remaining("jobs", ADDRESS) == 1)
 
 
-HEADERS = [("location", "/home"), ("set-cookie", "a=b"), ("access-control-allow-origin", "*")]
+@pytest.mark.filterwarnings("ignore:StreamingHttpResponse must consume")
+def test_drf_holds_a_permit_while_it_streams(django_site: Any, fake: FakeCluster, client: Client) -> None:
+    from rest_framework.views import APIView
 
+    from quorate.drf import throttle
 
-def bare_wsgi(client: Client, status: int, is_lazy: bool = False) -> httpx.Client:
-    def lazy(_: object, start: Any) -> Iterator[bytes]:
-        start(f"{status} Status", HEADERS)
-        yield 1 // (status != 500) * b"secret"
-
-    app = lazy if is_lazy else lambda *arguments: list(lazy(*arguments))
-    return over_wsgi(quorate.wsgi.RateLimitMiddleware(app, client, **OUTER))
-
-
-def lazy_wsgi(client: Client, status: int) -> httpx.Client:
-    return bare_wsgi(client, status, is_lazy=True)
-
-
-def bare_asgi(client: Client, status: int) -> httpx.Client:
-    async def app(*arguments: Any) -> None:
-        await fastapi.Response(1 // (status != 500) * b"secret", status, dict(HEADERS))(*arguments)
-
-    return TestClient(
-        quorate.asgi.RateLimitMiddleware(app, client, **OUTER), client=(ADDRESS, 1), follow_redirects=False
+    chunks = (str(client.permit("jobs", ADDRESS, wait=0.2).allowed) for _ in range(1))
+    view = type("View", (APIView,), {"get": lambda *_: StreamingHttpResponse(chunks)}).as_view(
+        authentication_classes=[], throttle_classes=[throttle(client, "jobs", trusted_proxies=[])]
     )
-
-
-bare = pytest.mark.parametrize("build", [bare_wsgi, lazy_wsgi, bare_asgi])
-
-
-@bare
-@pytest.mark.parametrize(
-    ("method", "status", "third"),
-    [
-        ("GET", 200, 429),
-        ("GET", 302, 429),
-        ("POST", 401, 429),
-        ("POST", 302, 302),
-        ("POST", 201, 201),
-        ("POST", 503, 429),
-    ],
-)
-def test_unchecked_response_is_replaced_unless_work_may_be_done(
-    build: Any,
-    fake: FakeCluster,
-    client: Client,
-    caplog: pytest.LogCaptureFixture,
-    method: str,
-    status: int,
-    third: int,
-) -> None:
-    responses = [build(client, status).request(method, "/") for _ in range(3)]
-    assert ([one.status_code for one in responses], fake.granted("two", ADDRESS)) == ([status, status, third], 2)
-    assert caplog.text.count("served without a check") == (third < 400)
-    last = responses[2]
-    assert ["secret" in last.text, "location" in last.headers, "set-cookie" in last.headers] == [third != 429] * 3
-    assert last.headers["access-control-allow-origin"] == "*"
-
-
-@bare
-def test_unchecked_exception_is_charged(build: Any, fake: FakeCluster, client: Client) -> None:
-    with pytest.raises(ZeroDivisionError):
-        build(client, 500).get("/")
-    assert fake.granted("two", ADDRESS) == 1
-
-
-def test_authentication_that_raises_is_limited_like_a_refusal(client: Client) -> None:
-    app = fastapi.FastAPI()
-    app.get("/")(lambda: 1 / 0)
-    app.add_middleware(quorate.asgi.RateLimitMiddleware, client=client, **OUTER)
-    assert statuses(TestClient(app, client=(ADDRESS, 1), raise_server_exceptions=False), 3) == [500, 500, 429]
-
-
-@pytest.mark.parametrize(("status", "third"), [(200, 200), (404, 404), (401, 429)])
-def test_exemption_before_authentication_frees_no_refusal(client: Client, status: int, third: int) -> None:
-    app = quorate.asgi.RateLimitMiddleware(fastapi.Response(None, status), client, "monthly", skip=lambda _: True)
-    web = TestClient(quorate.asgi.RateLimitMiddleware(app, client, **OUTER), client=(ADDRESS, 1))
-    assert statuses(web, 3) == [status, status, third]
-
-
-@bare
-@pytest.mark.parametrize(("status", "more", "charged"), [(200, {}, 0), (401, {}, 1), (200, {"cookie": "a=b"}, 1)])
-def test_only_a_real_preflight_that_succeeds_is_free(
-    build: Any, fake: FakeCluster, client: Client, status: int, more: dict[str, str], charged: int
-) -> None:
-    build(client, status).options("/", headers=PREFLIGHT | more)
-    assert fake.granted("two", ADDRESS) == charged
-
-
-def test_endless_stream_ends_once_it_is_replaced(fake: FakeCluster, client: Client) -> None:
-    async def events() -> AsyncIterator[str]:
-        for number in itertools.count():
-            yield str(number)
-
-    fake.deny("two")
-    web: Any = asgi({"client": client, **OUTER})
-    web.app.get("/events")(lambda: fastapi.responses.StreamingResponse(events()))
-    assert statuses(web, 1, "/events") == [429]
-
-
-def test_refused_websocket_handshake_counts_against_the_address(fake: FakeCluster, client: Client) -> None:
-    web: Any = asgi({"client": client, **OUTER, "cost": 2})
-    with pytest.raises(fastapi.WebSocketDisconnect), web.websocket_connect("/nowhere"):
-        pytest.fail("the handshake succeeded")
-    with pytest.raises(WebSocketDenialResponse) as denial, web.websocket_connect("/nowhere"):
-        pytest.fail("the handshake succeeded")
-    assert (denial.value.status_code, fake.granted("two", ADDRESS)) == (429, 2)
-
-
-@pytest.mark.parametrize("build", [wsgi, asgi])
-def test_route_without_a_limiter_warns_once(build: Any, client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    web = build({"client": client, "policy": "monthly", "if_unchecked": True})
-    assert (statuses(web, 1, "/redoc"), caplog.text) == ([200 if build is asgi else 404], "")
-    assert (statuses(web, 3), caplog.text.count("served without a check")) == ([200] * 3, 1)
+    assert django_site(view=view).get("/").text == "False"
+    eventually(lambda: fake.remaining("jobs", ADDRESS) == 1)
 
 
 @pytest.mark.parametrize("is_late", [True, False])

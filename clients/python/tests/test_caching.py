@@ -34,7 +34,7 @@ def test_flask(client: Client) -> None:
     app = flask.Flask(__name__)
     app.get("/")(lambda: "hello")
     app.after_request(cached)
-    quorate.flask.RateLimit(client, "two").init_app(app)
+    quorate.flask.RateLimit(client, "two", trusted_proxies=[]).init_app(app)
     assert_only_grants_are_cached(over_wsgi(app))
 
 
@@ -52,7 +52,7 @@ def test_django(client: Client, django_site: Any) -> None:
     def layer(get_response: Any) -> Any:
         return lambda request: cached(get_response(request))
 
-    assert_only_grants_are_cached(django_site(layer, quorate.django.middleware(client, "two")))
+    assert_only_grants_are_cached(django_site(layer, quorate.django.middleware(client, "two", trusted_proxies=[])))
 
 
 def test_rest_framework(client: Client) -> None:

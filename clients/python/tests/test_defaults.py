@@ -11,7 +11,7 @@ import pytest
 from limits.storage import storage_from_string
 
 import quorate.limits  # noqa: F401 (it registers the scheme)
-from processes import Node, single_node
+from processes import FIRST_PORT, Node, single_node
 from quorate import Client, UnavailableError
 from quorate.testing import ADAPTER_POLICY
 from test_client import eventually
@@ -35,7 +35,7 @@ on_unavailable = "fail_open"
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with single_node(24170, POLICIES + ADAPTER_POLICY) as node:
+    with single_node(FIRST_PORT + 70, POLICIES + ADAPTER_POLICY) as node:
         yield node
 
 

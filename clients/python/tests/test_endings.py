@@ -22,7 +22,7 @@ import quorate.wsgi
 from quorate import Client
 from quorate.testing import FakeCluster
 from test_client import eventually
-from test_repeats import billed, billing
+from test_repeats import billed, billing, with_digest
 from test_web import Build, Limits, asgi, dependency, drf, over_wsgi, wsgi
 
 START = {"type": "http.response.start", "status": 200}
@@ -55,13 +55,13 @@ def test_replay_that_fails_does_not_keep_the_order_billed(build: Build, fake: Fa
 
 
 @pytest.mark.parametrize("build", EVERY)
-@pytest.mark.parametrize("first_cost", [1, 3])
-def test_replay_that_fails_leaves_the_first_request_billed(
-    build: Build, fake: FakeCluster, client: Client, first_cost: int
+@pytest.mark.parametrize(("first_cost", "bill"), [(1, 1), (3, 0)])
+def test_replay_that_fails_leaves_a_served_request_billed(
+    build: Build, fake: FakeCluster, client: Client, first_cost: int, bill: int
 ) -> None:
     costs = iter([first_cost, 3, 3])
     web = build(billing(client), {"client": client, "policy": "two", "cost": lambda _: next(costs)})
-    assert ([web.get("/").status_code for _ in range(3)][1:], billed(fake)) == ([429, 429], 1)
+    assert ([web.get("/").status_code for _ in range(3)][1:], billed(fake)) == ([429, 429], bill)
 
 
 @pytest.mark.parametrize("build", EVERY)
@@ -203,7 +203,7 @@ def test_canceled_handler_is_billed_only_after_a_hang_up(fake: FakeCluster, clie
             request.cancel()
             await asyncio.Event().wait()
 
-        app: Any = quorate.asgi.RateLimitMiddleware(handler, **billing(client, refund_on=[500]))
+        app: Any = quorate.asgi.RateLimitMiddleware(handler, **billing(client, request_id=with_digest, refund_on=[500]))
         request = asyncio.create_task(app({"type": "http"}, messages.get, None))
         await asyncio.wait([request])
         assert (request.cancelled(), len(asyncio.all_tasks())) == (True, 1)
@@ -222,7 +222,7 @@ def test_cancellation_during_the_refunds_loses_none(fake: FakeCluster, client: C
             await send({**START, "status": 422})
 
         app: Any = quorate.asgi.RateLimitMiddleware(handler, client, "two", key=lambda _: "acme", refund_on=[422])
-        app = quorate.asgi.RateLimitMiddleware(app, **billing(client, refund_on=[422, 500]))
+        app = quorate.asgi.RateLimitMiddleware(app, **billing(client, request_id=with_digest, refund_on=[422, 500]))
         request = asyncio.create_task(app({"type": "http"}, asyncio.Event().wait, ignore))
         await failed.wait()
         for _ in range(turns):
@@ -241,7 +241,7 @@ def test_cancellation_just_before_the_handler_is_refunded(fake: FakeCluster, cli
             request.cancel()
             await asyncio.Event().wait()
 
-        app: Any = quorate.asgi.RateLimitMiddleware(pytest.fail, **billing(client))
+        app: Any = quorate.asgi.RateLimitMiddleware(pytest.fail, **billing(client, request_id=with_digest))
         request = asyncio.create_task(app({"type": "http"}, receive, None))
         await asyncio.wait([request])
 
@@ -260,7 +260,11 @@ def test_looking_for_a_disconnect_keeps_little_of_a_body(client: Client, size: i
     async def handler(_: object, receive: Any, __: object) -> None:
         seen.extend([len(sent) - len(unread), [await receive() for _ in sent]])
 
-    asyncio.run(quorate.asgi.RateLimitMiddleware(handler, **billing(client))({"type": "http"}, receive, ignore))
+    asyncio.run(
+        quorate.asgi.RateLimitMiddleware(handler, **billing(client, request_id=with_digest))(
+            {"type": "http"}, receive, ignore
+        )
+    )
     assert seen == [read_early, sent]
 
 
@@ -270,7 +274,7 @@ def test_headers_are_the_whole_response_to_head(fake: FakeCluster, client: Clien
         await send(START)
         raise LookupError
 
-    app: Any = quorate.asgi.RateLimitMiddleware(handler, **billing(client, refund_on=[500]))
+    app: Any = quorate.asgi.RateLimitMiddleware(handler, **billing(client, request_id=with_digest, refund_on=[500]))
     with pytest.raises(LookupError):
         asyncio.run(app({"type": "http", "method": method}, asyncio.Event().wait, ignore))
     assert billed(fake) == bill
@@ -371,4 +375,5 @@ def test_refund_that_fails_warns_and_lets_the_response_pass(
         return [b"sorry"]
 
     app = quorate.wsgi.RateLimitMiddleware(handler, **billing(client, refund_on=[500]))
-    assert (over_wsgi(app).get("/").text, "may stay charged" in caplog.text) == ("sorry", True)
+    assert over_wsgi(app).get("/").text == "sorry"
+    assert "may stay charged with 1 under monthly for the key acme" in caplog.text

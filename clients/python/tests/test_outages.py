@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
-from processes import Node, single_node
+from processes import FIRST_PORT, Node, single_node
 from quorate import AsyncClient, Client, UnknownPolicyError
 from test_client import eventually
 from test_web import Build, asgi, wsgi
@@ -33,7 +33,7 @@ block_for = "1h"
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with single_node(24150, POLICIES) as node:
+    with single_node(FIRST_PORT + 50, POLICIES) as node:
         yield node
 
 

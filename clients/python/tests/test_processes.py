@@ -19,7 +19,7 @@ import httpx
 import pytest
 
 import quorate.limits
-from processes import Cluster, dev_cluster, running
+from processes import FIRST_PORT, Cluster, dev_cluster, running
 
 SERVERS = {
     "gunicorn": "gunicorn --preload --workers 4 --log-level warning --bind fd://{socket} apps:flask_app",
@@ -105,7 +105,7 @@ def test_flask_limiter_request_with_headers_is_one_log_entry(cluster: Cluster, s
 
 
 def test_tls_and_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
-    with dev_cluster(24110, "", "--tls") as secured:
+    with dev_cluster(FIRST_PORT + 10, "", "--tls") as secured:
         token = secured.quorate("token", "create", "shop", "--role", "client")["token"]
         monkeypatch.setenv("QUORATE_TLS_CA", str(secured.certificates / "ca.crt"))
         client = quorate.Client(secured.endpoints, token=token, timeout=20)
@@ -139,7 +139,7 @@ def burst(port: int, user: str, after_ten_answers: Callable[[], None] = lambda: 
 
 @pytest.mark.parametrize(("server", "strategy"), [("gunicorn", "fixed-window"), ("uvicorn", "sliding-window-counter")])
 def test_workers_share_a_limit_also_while_a_leader_is_killed(server: str, strategy: str) -> None:
-    with dev_cluster(24120) as cluster, socket.create_server(("127.0.0.1", 0)) as listener:
+    with dev_cluster(FIRST_PORT + 20) as cluster, socket.create_server(("127.0.0.1", 0)) as listener:
         command = [sys.executable, "-B", "-m", *SERVERS[server].format(socket=listener.fileno()).split()]
         environment = {**os.environ, "ENDPOINTS": cluster.endpoints, "STRATEGY": strategy}
         with running(command, environment, cwd=Path(__file__).parent, pass_fds=[listener.fileno()]):

@@ -7,7 +7,7 @@ import pytest
 
 import quorate.asgi
 import quorate.wsgi
-from quorate import Client, InvalidError, Limit
+from quorate import Client, InvalidError, Limit, Order
 from quorate.testing import FakeCluster
 from test_client import eventually
 from test_web import Build, Limits, asgi, dependency, drf, over_wsgi, wsgi
@@ -15,6 +15,11 @@ from test_web import Build, Limits, asgi, dependency, drf, over_wsgi, wsgi
 
 def billing(client: Client, **settings: Any) -> Limits:
     return {"client": client, "policy": "monthly", "key": lambda _: "acme", "request_id": lambda _: "r", **settings}
+
+
+def with_digest(_: object) -> Order:
+    """Leaves a request's body unread."""
+    return Order("r", "digest")
 
 
 def billed(fake: FakeCluster) -> int:
@@ -51,7 +56,7 @@ def test_handler_that_refunds_a_replay_leaves_the_original_billed(fake: FakeClus
 
 
 def test_attempts_that_are_all_canceled_in_their_delay_are_not_billed(fake: FakeCluster, client: Client) -> None:
-    app: Any = quorate.asgi.RateLimitMiddleware(pytest.fail, **billing(client, also=["paced"]))
+    app: Any = quorate.asgi.RateLimitMiddleware(pytest.fail, **billing(client, also=["paced"], request_id=with_digest))
 
     async def cancel() -> None:
         first = asyncio.create_task(app({"type": "http"}, None, None))
@@ -69,9 +74,8 @@ def test_attempts_that_are_all_canceled_in_their_delay_are_not_billed(fake: Fake
 
 @pytest.mark.parametrize("build", [wsgi, asgi, dependency, drf])
 def test_repeat_after_retry_after_is_served(build: Build, fake: FakeCluster, client: Client) -> None:
-    # Limits with different keys may be on several shards, so their denial is stored.
-    web = build(billing(client, also=[Limit("two", f"user-{number}", 2) for number in range(8)]))
-    assert client.check("two", "user-7")
+    web = build(billing(client, also=[Limit("two", f"user-{number}") for number in range(8)]))
+    assert client.check("two", "user-7", 2)
     denied = web.get("/")
     assert (denied.status_code, billed(fake)) == (429, 0)
     fake.advance(int(denied.headers["retry-after"]))

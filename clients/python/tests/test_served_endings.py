@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from processes import running, single_node
+from processes import FIRST_PORT, running, single_node
 from quorate import Client
 from test_client import eventually
 
@@ -72,7 +72,7 @@ class Servers:
 
 @pytest.fixture(scope="module")
 def servers() -> Iterator[Servers]:
-    with single_node(24160, POLICIES) as node, contextlib.ExitStack() as stack:
+    with single_node(FIRST_PORT + 60, POLICIES) as node, contextlib.ExitStack() as stack:
         yield Servers(node.endpoint, stack)
 
 
@@ -211,5 +211,5 @@ def test_body_reaches_the_handler_whole(servers: Servers, site: str) -> None:
 def test_denied_request_is_not_asked_for_its_body(servers: Servers, integration: str) -> None:
     customer = Customer(servers, f"uvicorn/{integration}")
     assert customer.client.check("monthly", customer.key, 5000)
-    with contextlib.closing(customer.send("echo", order="1", expect="100-continue", **{"content-length": "8"})) as sent:
+    with contextlib.closing(customer.send("echo", expect="100-continue", **{"content-length": "8"})) as sent:
         assert sent.sock.recv(12) == b"HTTP/1.1 429"

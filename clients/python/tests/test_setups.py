@@ -27,47 +27,16 @@ import quorate.wsgi
 from quorate import Client, InvalidError, Limit
 from quorate.testing import FakeCluster
 from test_authenticated import ADDRESS, LATE_KEY, OUTER, PREFLIGHT, django_site, per_user, sign_in, statuses
+from test_client import eventually
 from test_web import asgi, dependency, drf, over_wsgi, wsgi
 
 __all__ = ["django_site"]
 
-UNCHECKED = "served without a check"
 Log = pytest.LogCaptureFixture
 
 
 def by_address(_: HTTPConnection) -> list[Limit]:
     return [Limit("two", ADDRESS)]
-
-
-def answering(build: Any, *limits: dict[str, Any]) -> Any:
-    web = build(*limits)
-    if build is asgi:
-        web.app.get("/{status}")(lambda status: fastapi.Response(status_code=int(status)))
-    else:
-        web._transport.app.get("/<int:status>", endpoint="status")(lambda status: ("", status))
-    return web
-
-
-@pytest.mark.parametrize("build", [wsgi, asgi])
-@pytest.mark.parametrize(
-    ("outer", "status", "charged", "warnings"),
-    [
-        ({}, 401, 2, 0),
-        ({}, 403, 2, 0),
-        ({}, 404, 0, 0),
-        ({}, 200, 0, 1),
-        ({"skip": lambda _: True}, 200, 0, 0),
-        ({"policy": lambda _: "two"}, 401, 0, 0),
-        ({"policy": "monthly"}, 401, 0, 0),
-    ],
-)
-def test_grant_under_another_policy_hides_no_refusal(
-    build: Any, fake: FakeCluster, client: Client, caplog: Log, outer: Any, status: int, charged: int, warnings: int
-) -> None:
-    web = answering(build, {"client": client, **OUTER, **outer}, {"client": client, "policy": "monthly"})
-    assert statuses(web, 3, f"/{status}") == [status, status, 429 if charged else status]
-    assert (fake.granted("two", ADDRESS), fake.granted("monthly", ADDRESS)) == (charged, 3)
-    assert [f"{UNCHECKED} of the policy two" in one for one in caplog.messages] == [True] * warnings
 
 
 @pytest.mark.parametrize("build", [wsgi, asgi])
@@ -77,7 +46,7 @@ def test_limits_that_return_none_fail_and_leave_the_outer_limit_on(
     web = build({"client": client, **OUTER}, {"client": client, "limits": lambda _: None})
     with pytest.raises(InvalidError, match="has returned NoneType"):
         web.get("/")
-    assert fake.granted("two", ADDRESS) == 1
+    eventually(lambda: fake.granted("two", ADDRESS) == 1)
 
 
 def preflights(web: Any, url: str = "/") -> list[int]:
@@ -105,7 +74,7 @@ def test_preflight_is_charged_if_a_view_runs(client: Client, django_site: Any) -
 
 
 @pytest.mark.parametrize("is_limited", [True, False])
-def test_websocket_is_limited_or_warns(client: Client, caplog: Log, is_limited: bool) -> None:
+def test_websocket_is_limited_once(client: Client, is_limited: bool) -> None:
     async def chat(socket: fastapi.WebSocket) -> None:
         await socket.accept()
         await socket.close()
@@ -113,17 +82,16 @@ def test_websocket_is_limited_or_warns(client: Client, caplog: Log, is_limited: 
     bearer = fastapi.security.OAuth2PasswordBearer("token", auto_error=False)
 
     def limits(request: HTTPConnection, _: Annotated[str | None, fastapi.Depends(bearer)]) -> list[Limit]:
-        return [Limit("two", quorate.asgi.client_address()(request))]
+        return [Limit("two", quorate.asgi.client_address([])(request))]
 
     web: Any = asgi({"client": client, **OUTER})
     limit = fastapi.Depends(quorate.fastapi.RateLimit(client, limits=limits))
     web.app.websocket("/chat", dependencies=[limit] * is_limited)(chat)
     for _ in range(2):
-        with web.websocket_connect("/chat"):
-            assert caplog.text.count(UNCHECKED) == (not is_limited)
-    if is_limited:
-        with pytest.raises(WebSocketDenialResponse), web.websocket_connect("/chat"):
-            pytest.fail("the handshake succeeded")
+        with web.websocket_connect("/chat") as socket:
+            assert socket.receive()["type"] == "websocket.close"
+    with pytest.raises(WebSocketDenialResponse), web.websocket_connect("/chat"):
+        pytest.fail("the handshake succeeded")
 
 
 def test_dependency_with_scopes_checks_once(client: Client) -> None:
@@ -153,13 +121,14 @@ def test_django_view_that_calls_a_throttled_view_pays_each_limit_once(
     )
     web = django_site(sign_in, quorate.django.middleware(client, limits=limits), view=lambda request: inner(request))
     assert statuses(web, 3) == [200, 200, 429]
-    assert (fake.remaining("monthly", "everyone"), caplog.text.count(LATE_KEY)) == (4997, 0)
+    assert (fake.remaining("monthly", "everyone"), caplog.text.count(LATE_KEY)) == (4998, 0)
 
 
 def test_django_denies_head_without_a_body(django_site: Any, fake: FakeCluster, client: Client) -> None:
     fake.deny("two")
-    limits = [quorate.django.middleware(client, "two", if_unchecked=one) for one in (False, True)]
+    limits = [quorate.django.middleware(client, "two", if_unchecked=one, trusted_proxies=[]) for one in (True, False)]
     for web in [*map(django_site, limits), drf({"client": client, "policy": "two"})]:
+        eventually(lambda web=web: web.get("/").status_code == 429)
         head, length = web.head("/"), len(web.get("/").content)
         assert (head.status_code, head.content, head.headers["content-length"]) == (429, b"", str(length))
 
@@ -204,9 +173,8 @@ def test_flask_exempts_static_files_and_refuses_a_blueprint(client: Client, capl
     app = flask.Flask(__name__, "/static", tmp_path)
     shop: Any = flask.Blueprint("shop", __name__, tmp_path, "/shop")
     app.register_blueprint(shop)
-    limit = quorate.flask.RateLimit(client, "two")
+    limit = quorate.flask.RateLimit(client, "two", trusted_proxies=[])
     limit.init_app(app)
-    app.wsgi_app = quorate.wsgi.RateLimitMiddleware(app.wsgi_app, client, **OUTER)
     assert statuses(over_wsgi(app), 3, "/static/a.css") + statuses(over_wsgi(app), 3, "/shop/a.css") == [200] * 6
     assert caplog.text == ""
     with pytest.raises(InvalidError, match="not a Blueprint"):

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from processes import Cluster, dev_cluster
+from processes import FIRST_PORT, Cluster, dev_cluster
 from quorate import AsyncClient, Client, InvalidError, NeedsForceError, PlanState, StaleRevisionError
 from quorate.testing import FakeCluster
 
@@ -103,7 +103,7 @@ def test_unclear_time_is_refused(client: Client, options: dict[str, Any], messag
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    with dev_cluster(24140, PLANS) as own:
+    with dev_cluster(FIRST_PORT + 40, PLANS) as own:
         yield own
 
 

@@ -1,4 +1,4 @@
-"""A billed limit does not count `OPTIONS` or a redirect without a handler, nor a request that a shutdown cuts short."""
+"""A billed limit counts only the requests that a handler has served. The other limits count all that have passed them."""
 
 import asyncio
 import threading
@@ -21,11 +21,12 @@ import quorate.django
 import quorate.fastapi
 import quorate.flask
 import quorate.wsgi
+import test_web
 from quorate import Client
 from quorate.testing import FakeCluster
-from test_authenticated import django_site
+from test_authenticated import django_site, flask_hook
 from test_client import eventually
-from test_repeats import billed
+from test_repeats import billed, billing
 from test_web import Build, Limits, drf, over_wsgi
 
 __all__ = ["django_site"]
@@ -98,6 +99,7 @@ MIDDLEWARE = [extension, around_flask, around_fastapi, around_mount]
         ("POST", "/reports?topic=a%20b", 0),
         ("OPTIONS", "/reports/", 0),
         ("OPTIONS", "/nowhere", 0),
+        ("GET", "/reports/", 0),
         ("POST", "/download", 1),
         ("OPTIONS", "/own", 1),
     ],
@@ -189,4 +191,75 @@ def test_worker_that_exits_bills_nothing(
         build({"client": client, "policy": "monthly", "key": lambda _: "acme", "also": ["two"]}, handler).post(
             "/reports/"
         )
+    assert counts(fake) == (0, 1)
+
+
+def test_rest_framework_does_not_bill_405(fake: FakeCluster, limits: Limits) -> None:
+    assert (drf(limits).post("/").status_code, counts(fake)) == (405, (0, 1))
+
+
+def ending_with(build: Build, limits: Limits, status: int | None, *, keeps: bool = False) -> int:
+    """Sends a request whose handler answers `status` or raises, and returns the status that it gets."""
+    decisions: list[Any] = []
+    limits["client"].on_decision = lambda outcome: decisions.append(outcome.decision)
+    response = {throttled: HttpResponse, extension: flask.Response, around_flask: flask.Response}.get(build)
+
+    def handler() -> Any:
+        if keeps:
+            decisions[-1].keep_charge()
+        if status is None:
+            raise LookupError
+        return fastapi.Response(status_code=status) if response is None else response(status=status)
+
+    web = drf(limits, post=lambda *_: handler()) if build is throttled else build(limits, handler)
+    try:
+        return web.post("/reports/").status_code
+    except LookupError:
+        return 500
+
+
+EVERY = [extension, around_flask, around_fastapi, dependency, throttled]
+
+
+@pytest.mark.parametrize("build", EVERY)
+@pytest.mark.parametrize(
+    ("status", "refund_on", "keeps", "bill"),
+    [
+        (503, (), False, 0),
+        (None, (), False, 0),
+        (422, (), False, 1),
+        (422, [422], False, 0),
+        (503, [422], False, 0),
+        (503, (), True, 1),
+        (None, [500], True, 1),
+    ],
+)
+def test_failure_is_not_billed_and_counts_against_the_rate(
+    build: Build, fake: FakeCluster, limits: Limits, status: int | None, refund_on: Any, keeps: bool, bill: int
+) -> None:
+    assert ending_with(build, {**limits, "refund_on": refund_on}, status, keeps=keeps) == (status or 500)
+    assert counts(fake) == (bill, 1)
+
+
+@pytest.mark.parametrize("build", EVERY)
+@pytest.mark.parametrize(("refund_on", "counted"), [((), 1), ([503], 0)])
+def test_limiter_without_a_billed_limit_refunds_only_on_request(
+    build: Build, fake: FakeCluster, client: Client, refund_on: Any, counted: int
+) -> None:
+    limits = {"client": client, "policy": "two", "key": lambda _: "acme", "refund_on": refund_on}
+    assert (ending_with(build, limits, 503), counts(fake)) == (503, (0, counted))
+
+
+@pytest.mark.parametrize("build", EVERY)
+def test_replay_counts_against_the_rate(build: Build, fake: FakeCluster, client: Client) -> None:
+    limits = billing(client, also=["two"])
+    assert ([ending_with(build, limits, 200) for _ in range(3)], counts(fake)) == ([200, 200, 429], (1, 2))
+
+
+@pytest.mark.parametrize("build", [test_web.wsgi, test_web.asgi, test_web.dependency, drf, flask_hook])
+@pytest.mark.parametrize(("later", "status"), [({"cost": 3}, 429), ({"key": lambda _: ""}, 400)])
+def test_refusal_of_a_later_limiter_is_not_billed(
+    build: Build, fake: FakeCluster, limits: Limits, later: Limits, status: int
+) -> None:
+    assert build(limits, {"client": limits["client"], "policy": "two", **later}).get("/").status_code == status
     assert counts(fake) == (0, 1)

@@ -40,8 +40,8 @@ def test_forwarded_address_that_the_server_reports_as_the_peer_has_the_same_key(
     """Werkzeug's ProxyFix, for one, copies the header's text into the peer's address."""
     for vector in ADDRESSES:
         if vector["key"]:
-            assert quorate.wsgi.client_address()({"REMOTE_ADDR": vector["address"]}) == vector["key"]
-            assert quorate.asgi.client_address()({"client": (vector["address"], 0), "headers": []}) == vector["key"]
+            assert quorate.wsgi.client_address([])({"REMOTE_ADDR": vector["address"]}) == vector["key"]
+            assert quorate.asgi.client_address([])({"client": (vector["address"], 0), "headers": []}) == vector["key"]
 
 
 @pytest.mark.parametrize("build", [wsgi, asgi, dependency, drf, drf_with_own_errors])

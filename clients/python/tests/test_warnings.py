@@ -5,8 +5,6 @@ import os
 from typing import Any
 
 import pytest
-from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
-from werkzeug.middleware.proxy_fix import ProxyFix
 
 import quorate.asgi
 import quorate.wsgi
@@ -16,70 +14,14 @@ from quorate.testing import FakeCluster
 from test_client import eventually
 from test_web import wsgi
 
-UNLISTED, REPLACED = "not a trusted proxy", "has replaced the peer"
-
-
-def phrases(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [next((it for it in (UNLISTED, REPLACED) if it in message), message) for message in caplog.messages]
-
-
-@pytest.mark.parametrize(
-    ("allowed", "trusted", "forwarded", "key", "logged"),
-    [
-        ("*", ["10.0.0.0/8"], "192.0.2.1, 203.0.113.5", "192.0.2.1", [REPLACED]),
-        ("*", [], "192.168.0.1:80, 203.0.113.5", "192.168.0.1", [REPLACED]),
-        ("*", ["10.0.0.0/8"], "203.0.113.5, 10.0.0.9", "203.0.113.5", []),
-        ("10.0.0.2", [], "192.168.0.1", "192.168.0.1", []),
-        ("10.0.0.2", ["10.0.0.0/8"], "192.0.2.1, 2001:db8::1, 10.0.0.9", "2001:db8::/64", []),
-        ("127.0.0.1", ["10.0.0.0/8"], "192.0.2.1, 203.0.113.5", "203.0.113.5", []),
-        ("127.0.0.1", ["172.16.0.0/12"], "203.0.113.5", "10.0.0.2", [UNLISTED]),
-    ],
-)
-def test_uvicorn_is_reported_if_it_takes_another_address(
-    caplog: pytest.LogCaptureFixture, allowed: str, trusted: list[str], forwarded: str, key: str, logged: list[str]
-) -> None:
-    address, keys = quorate.asgi.client_address(trusted), []
-
-    async def app(scope: Any, *_: object) -> None:
-        keys.append(address(scope))
-
-    for _ in range(3):
-        scope: Any = {
-            "type": "http",
-            "client": ("10.0.0.2", 4711),
-            "headers": [(b"x-forwarded-for", forwarded.encode())],
-        }
-        asyncio.run(ProxyHeadersMiddleware(app, allowed)(scope, None, None))
-    assert (keys, phrases(caplog)) == ([key] * 3, logged)
-
-
-@pytest.mark.parametrize(
-    ("hops", "trusted", "peer", "key", "logged"),
-    [
-        (1, [], "10.0.0.2", "192.168.0.5", []),
-        (1, ["10.0.0.0/8"], "10.0.0.2", "192.168.0.5", []),
-        (1, [], "1.2.3.4", "192.168.0.5", [REPLACED]),
-        (1, ["1.2.3.0/24"], "1.2.3.4", "192.168.0.5", []),
-        (2, ["10.0.0.0/8"], "10.0.0.2", "192.0.2.1", [REPLACED]),
-        (1, ["10.0.0.0/8"], "198.51.100.1", "192.168.0.5", [REPLACED]),
-    ],
-)
-def test_proxy_fix_is_reported_if_it_takes_another_address(
-    caplog: pytest.LogCaptureFixture, hops: int, trusted: list[str], peer: str, key: str, logged: list[str]
-) -> None:
-    address = quorate.wsgi.client_address(trusted)
-    app: Any = ProxyFix(lambda environ, _: address(environ), x_for=hops)
-    assert app({"REMOTE_ADDR": peer, "HTTP_X_FORWARDED_FOR": "192.0.2.1, 192.168.0.5"}, None) == key
-    assert phrases(caplog) == logged
-
 
 def test_forked_child_gets_native_warnings(caplog: pytest.LogCaptureFixture) -> None:
-    address = quorate.wsgi.client_address()
+    address = quorate.wsgi.client_address([])
     if (child := os.fork()) == 0:
         try:
             address({"REMOTE_ADDR": "172.18.0.2", "HTTP_X_FORWARDED_FOR": "192.0.2.1"})
         finally:
-            os._exit(phrases(caplog) != [UNLISTED])
+            os._exit(["not a trusted proxy" in one for one in caplog.messages] != [True])
     assert os.waitpid(child, 0)[1] == 0
 
 

@@ -37,11 +37,15 @@ def over_wsgi(app: Any) -> httpx.Client:
     return httpx.Client(transport=httpx.WSGITransport(app, remote_addr="10.0.0.1"), base_url="http://test")
 
 
+def direct(limit: Limits) -> Limits:
+    return {"trusted_proxies": [], **limit}
+
+
 def wsgi(*limits: Limits) -> httpx.Client:
     app = flask.Flask(__name__)
     app.get("/")(lambda: "hello")
     for limit in reversed(limits):
-        app.wsgi_app = quorate.wsgi.RateLimitMiddleware(app.wsgi_app, **limit)
+        app.wsgi_app = quorate.wsgi.RateLimitMiddleware(app.wsgi_app, **direct(limit))
     return over_wsgi(app)
 
 
@@ -49,12 +53,14 @@ def asgi(*limits: Limits) -> httpx.Client:
     app = fastapi.FastAPI()
     app.get("/")(lambda: "hello")
     for limit in reversed(limits):
-        app.add_middleware(quorate.asgi.RateLimitMiddleware, **limit)
+        app.add_middleware(quorate.asgi.RateLimitMiddleware, **direct(limit))
     return TestClient(app, client=("10.0.0.1", 4711))
 
 
 def dependency(*limits: Limits) -> httpx.Client:
-    app = fastapi.FastAPI(dependencies=[fastapi.Depends(quorate.fastapi.RateLimit(**limit)) for limit in limits])
+    app = fastapi.FastAPI(
+        dependencies=[fastapi.Depends(quorate.fastapi.RateLimit(**direct(limit))) for limit in limits]
+    )
     app.get("/")(lambda: "hello")
     return TestClient(app, client=("10.0.0.1", 4711))
 
@@ -68,7 +74,7 @@ def drf(*limits: Limits, **members: Any) -> httpx.Client:
 
     class Hello(APIView):
         authentication_classes = ()
-        throttle_classes = tuple(throttle(**limit) for limit in limits)
+        throttle_classes = tuple(throttle(**direct(limit)) for limit in limits)
 
         def get(self, _: object) -> Response:
             return Response("hello")
@@ -156,6 +162,18 @@ def test_permit_ends_with_the_response(build: Build, fake: FakeCluster, client: 
     eventually(lambda: fake.remaining("jobs", "10.0.0.1") == 1)
 
 
+@pytest.mark.parametrize("build", [asgi, dependency])
+def test_permit_ends_before_a_background_task(build: Build, fake: FakeCluster, client: Client) -> None:
+    web: Any = build({"client": client, "policy": "jobs"})
+
+    @web.app.get("/tasks")
+    def view(tasks: fastapi.BackgroundTasks) -> int | None:
+        tasks.add_task(eventually, lambda: fake.remaining("jobs", "10.0.0.1") == 1)
+        return fake.remaining("jobs", "10.0.0.1")
+
+    assert web.get("/tasks").json() == 0
+
+
 def test_missing_key_gets_400_or_under_drf_the_address(build: Build, fake: FakeCluster, client: Client) -> None:
     status = build({"client": client, "policy": "two", "key": lambda _: None}).get("/").status_code
     assert (status, fake.granted("two", "10.0.0.1")) == ((200, 1) if build is drf else (400, 0))
@@ -227,7 +245,9 @@ def test_default_test_client_has_a_key(client: Client) -> None:
 
 def test_wsgi_body_is_wrapped_only_to_hold_a_permit(client: Client) -> None:
     def serve(body: Any, policy: str) -> Any:
-        return quorate.wsgi.RateLimitMiddleware(lambda *_: body, client, policy)({"REMOTE_ADDR": "10.0.0.1"}, print)
+        return quorate.wsgi.RateLimitMiddleware(lambda *_: body, client, policy, trusted_proxies=[])(
+            {"REMOTE_ADDR": "10.0.0.1"}, print
+        )
 
     file = FileWrapper(io.BytesIO(b"hello"))
     assert serve(file, "two") is file
@@ -286,9 +306,7 @@ def test_refunded_request_is_billed_anew_and_a_replay_is_never_refunded(
 
 
 def test_exception_is_refunded_as_a_500(build: Build, fake: FakeCluster, client: Client) -> None:
-    web = build(
-        {"client": client, "policy": "monthly", "refund_on": [500]}, {"client": client, "policy": lambda _: 1 / 0}
-    )
+    web = build({"client": client, "policy": "monthly"}, {"client": client, "policy": lambda _: 1 / 0})
     with pytest.raises(ZeroDivisionError):
         web.get("/")
     assert (fake.granted("monthly", "10.0.0.1"), fake.remaining("monthly", "10.0.0.1")) == (1, 5000)
@@ -360,8 +378,8 @@ def later(result: object) -> Callable[[object], Awaitable[object]]:
 @pytest.mark.parametrize("build", [asgi, dependency])
 def test_async_functions_are_awaited(build: Build, fake: FakeCluster, client: Client) -> None:
     web = build({"client": client, **{name: later(result) for name, result in RESULTS.items()}})
-    assert [web.get("/").status_code for _ in range(3)] == [200] * 3
-    assert (fake.remaining("monthly", "ann"), fake.remaining("two", "all")) == (4993, 1)
+    assert [web.get("/").status_code for _ in range(3)] == [200, 200, 429]
+    assert (fake.remaining("monthly", "ann"), fake.remaining("two", "all")) == (4993, 0)
 
 
 @pytest.mark.parametrize("name", RESULTS)

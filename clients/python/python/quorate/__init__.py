@@ -52,6 +52,7 @@ from ._native import (
     Unblocked,
     Usage,
 )
+from ._orders import Order
 from ._outcomes import Outcome
 from ._retry_after import parse_retry_after
 from ._types import Fallback, Limit, NextPlan, PlanState, Settled
@@ -87,6 +88,7 @@ __all__ = [
     "NeedsForceError",
     "NextPlan",
     "NotFoundError",
+    "Order",
     "Outcome",
     "Override",
     "Permit",

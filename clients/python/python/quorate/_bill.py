@@ -2,14 +2,13 @@
 
     granted ── the customer leaves before the handler starts ──► give_up: free
        │
-       ├── a status that is free ──────────────────────────────► respond: free
-       ├── an exception, a cancellation or a failed stream ────► fail: as the status 500
-       ├── a shutdown ─────────────────────────────────────────► cancel: free of billed limits
-       ├── `OPTIONS` or a redirect, without a handler ─────────► waive: free of billed limits
+       ├── a status in `refund_on`, or from 500 up if billed ──► respond: free
+       ├── an exception, a shutdown or a failed stream ────────► fail: as the status 500
+       ├── a later limiter refuses, or no handler runs ────────► waive: free if billed
        └── the first chunk, or the end of the response ────────► keep: billed
 
 A bill is closed once, by a refund or by `keep`. After the handler has started, a customer who has left gets no refund.
-A limit is billed if its policy records usage or spends credits.
+A limit is billed if its policy records usage or spends credits. If a request has one, a refund leaves its other limits.
 """
 
 import contextlib
@@ -18,9 +17,11 @@ from collections.abc import Callable, Container, Sequence
 from weakref import WeakValueDictionary
 
 from ._errors import Error
-from ._native import Connection, Decision, LimitSpec
+from ._log import logger
+from ._native import Connection, Decision
 from ._overlap import started
 from ._run import Steps
+from ._types import Limit
 
 # The name under which the ASGI scope or the WSGI environment lists the request's bills.
 BILLS = "quorate.bills"
@@ -29,8 +30,6 @@ FAILED = 500
 _NOT_FOUND = (404, 410)
 # The exceptions with which Starlette, Werkzeug and Django report an upload that was cut off.
 _HANG_UPS = ("ClientDisconnect", "ClientDisconnected", "UnreadablePostError")
-# The exceptions with which a synchronous worker stops its handlers.
-_SHUTDOWNS = ("SystemExit", "KeyboardInterrupt", "GreenletExit")
 
 # The open bills whose response has not started. `valuerefs` copies them in one step, so threads need no lock.
 _unfinished: WeakValueDictionary[int, "Bill"] = WeakValueDictionary()
@@ -58,23 +57,22 @@ class Bill:
         self,
         connection: Connection,
         decision: Decision,
+        limits: Sequence[Limit],
         *,
-        is_billed: bool,
-        unbilled: Sequence[LimitSpec],
         has_id: bool,
         refund_on: Container[int],
         has_left: Callable[[], bool],
-        warn: Callable[..., None],
     ) -> None:
-        """`is_billed` says whether any limit of the request is billed, and `unbilled` lists the others."""
-        self._connection, self._decision, self._refund_on, self._warn = connection, decision, refund_on, warn
-        self.is_billed, self._unbilled = is_billed, unbilled
+        self._connection, self._decision, self._refund_on = connection, decision, refund_on
+        self.is_billed, self._limits = decision.is_billed, limits
         self.has_id, self.has_left = has_id, has_left
         _unfinished[id(self)] = self
 
     def is_free(self, status: int) -> bool:
         """Returns whether `status` would end this bill with a refund, provided that the customer is still there."""
-        return self.is_open and (status in self._refund_on or self._is_failed_replay(status))
+        if not self.is_open or self._decision.is_kept:
+            return False
+        return (self.is_billed and status >= FAILED) or status in self._refund_on or self._is_failed_replay(status)
 
     def _is_failed_replay(self, status: int) -> bool:
         """A replay that fails has served nothing, and its handler may leave the refund to the first request."""
@@ -93,53 +91,39 @@ class Bill:
         """Takes a failure, which counts as 500. The status of an error page may follow."""
         if isinstance(error, GeneratorExit) or _is_one_of(error, _HANG_UPS):
             self.keep()
-        yield from self.cancel() if _is_one_of(error, _SHUTDOWNS) else self.respond(FAILED)
+        yield from self.respond(FAILED)
 
-    def is_free_if_canceled(self) -> bool:
-        """Returns whether `cancel` would refund, provided that the customer is still there."""
-        return (self.is_open and self.is_billed) or self.is_free(FAILED)
-
-    def cancel(self) -> Steps[None]:
-        """Takes the server's end of the handler, as in a shutdown. It is a failure, and no billed limit counts it."""
-        yield from self.respond(FAILED) if self.has_left() else self.waive(FAILED)
-
-    def waive(self, status: int) -> Steps[None]:
-        """Frees the request of its billed limits. The others count it, unless `status` is free."""
-        if self.is_free(status):
+    def waive(self) -> Steps[None]:
+        """Frees a request that no handler has served of its billed limits."""
+        if self.is_billed:
             yield from self.give_up()
-        elif self.is_open and self.is_billed and (yield from self.give_up()):
-            # A refund is whole. These are separate calls, because the request's own permit may deny one.
-            for limit in self._unbilled:
-                with contextlib.suppress(Error):
-                    _, permit = yield self._connection.admit([limit], None, None)
-                    permit.discard()
 
     def keep(self) -> None:
         """Ends a request that has been served."""
         self.is_open = False
         _unfinished.pop(id(self), None)
 
-    def give_up(self) -> Steps[bool]:
-        """Refunds the request, and returns whether it did. The refund completes even if the wait for it is canceled."""
-        if not self.is_open:
-            return False
+    def give_up(self) -> Steps[None]:
+        """Refunds the request. The refund completes even if the wait for it is canceled."""
+        if not self.is_open or self._decision.is_kept:
+            return
         self.keep()
         self.is_refunding = True
         try:
             yield self._connection.refund(self._decision, None)
         except Error as error:
-            self._warn("a request that was not served may stay charged: %s", error)
-            return False
+            charges = ", ".join(f"{one.cost} under {one.policy} for the key {one.key}" for one in self._limits)
+            # Each loss is money, so none is left out of the log.
+            logger.warning("a request that was not served may stay charged with %s: %s", charges, error)
         finally:
             self.is_refunding = False
-        return True
 
 
 def refund_unfinished(connection: Connection) -> None:
     """Starts the refunds of the requests that a client's end cuts short. Closing the connection waits for them."""
     for reference in _unfinished.valuerefs():
         bill = reference()
-        if bill is not None and bill._connection is connection and bill.is_free_if_canceled() and not bill.has_left():
+        if bill is not None and bill._connection is connection and bill.is_free(FAILED) and not bill.has_left():
             bill.keep()
             with contextlib.suppress(Error):
                 started(connection.refund(bill._decision, None))

@@ -1,5 +1,6 @@
 """The parts that Django's middleware and REST Framework's throttle share."""
 
+import io
 import sys
 from collections.abc import AsyncIterable, AsyncIterator
 
@@ -11,12 +12,14 @@ from ._addresses import Origin, asgi_origin, wsgi_origin
 from ._bill import BILLS, Bill
 from ._caching import uncached
 from ._exchange import EXCHANGE
-from ._guard import Rejected, combined
 from ._hooks import watch_django
 from ._late_keys import Context
+from ._limiter import Rejected, combined
+from ._native import Permit
+from ._orders import Body, is_large_form, parsed, read_stream, unseen
 from ._run import finish_steps, wait_for_steps
 from ._streams import watched
-from ._unhandled import is_unsupported_options
+from ._unhandled import NOT_ALLOWED
 
 _BUILT_IN_OPTIONS = ("django.views.generic.base.View.options", "rest_framework.views.APIView.options")
 
@@ -27,10 +30,28 @@ def context_of(request: HttpRequest) -> Context:
 
 
 def django_origin(request: HttpRequest) -> Origin:
-    peer, forwarded, real_peer = wsgi_origin(request.META)
-    if forwarded and real_peer is None and "headers" in (scope := getattr(request, "scope", {})):
-        real_peer = asgi_origin(scope)[2]
-    return peer, forwarded, real_peer
+    origin = wsgi_origin(request.META)
+    if origin.forwarded_for and "headers" in (scope := getattr(request, "scope", {})):
+        served = asgi_origin(scope)
+        return origin if served.replaced == "no" else served
+    return origin
+
+
+def read_body(request: HttpRequest) -> Body:
+    """Django keeps what it has read in these attributes, and a CSRF check may have parsed a form."""
+    read = vars(request)
+    if "_body" in read:
+        return request.body
+    has_started = read.get("_read_started")
+    is_form = request.method == "POST" and request.content_type == "multipart/form-data"
+    if is_form and ("_files" in read if has_started else is_large_form(request.META)):
+        return parsed(request.POST, request.FILES)
+    if has_started:
+        raise unseen()
+    body = read_stream(request.read, request.META)
+    # Unlike `request.body`, this leaves Django's own limits to whatever reads the body next.
+    read.update(_stream=io.BytesIO(body), _read_started=False)
+    return body
 
 
 def framework_answers(request: HttpRequest, view: object) -> bool:
@@ -66,8 +87,8 @@ async def _watched_async(chunks: AsyncIterable[bytes], bill: Bill) -> AsyncItera
 
 def report_response(request: HttpRequest, response: HttpResponseBase, bill: Bill) -> None:
     """Reports the status, and watches a stream unless an exchange does."""
-    if is_unsupported_options(request.META, response.status_code):
-        wait_for_steps(bill.waive(response.status_code))
+    if response.status_code == NOT_ALLOWED:
+        wait_for_steps(bill.waive())
     wait_for_steps(bill.respond(response.status_code))
     if not (bill.is_open and isinstance(response, StreamingHttpResponse)) or EXCHANGE in context_of(request):
         return
@@ -76,6 +97,21 @@ def report_response(request: HttpRequest, response: HttpResponseBase, bill: Bill
         response.streaming_content = (
             _watched_async(chunks, bill) if isinstance(chunks, AsyncIterable) else watched(chunks, bill)
         )
+
+
+def release_after(response: HttpResponseBase, permit: Permit) -> None:
+    """Releases a permit now, or when a stream has ended."""
+    if not response.streaming:
+        return permit.discard()
+    close = response.close
+
+    def close_and_release() -> None:
+        try:
+            close()
+        finally:
+            permit.discard()
+
+    vars(response)["close"] = close_and_release
 
 
 def keep_uncached(response: HttpResponseBase) -> None:

@@ -23,6 +23,14 @@ class InvalidError(Error, ValueError):
     """An argument or setting is invalid, or does not suit the policy."""
 
 
+class Refusal(InvalidError):
+    """A request cannot be checked, and gets `status`. The message is for the log, and `detail` for the caller."""
+
+    def __init__(self, status: int, message: str, *, detail: str = "the request cannot be checked") -> None:
+        super().__init__(message)
+        self.status, self.detail = status, detail
+
+
 class CostAboveMaxError(Error):
     """The cost exceeds the policy's `max_cost`, so the request can never be allowed."""
 

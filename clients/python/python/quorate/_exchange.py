@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 
 from ._bill import FAILED, Bill
 from ._caching import uncached
+from ._native import Permit
 from ._run import Steps, finish_steps
 
 Scope: TypeAlias = MutableMapping[str, Any]
@@ -126,6 +127,8 @@ class Exchange:
     def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
         self._scope, self._send = scope, send
         self.bills: list[Bill] = []
+        # These end with the response, although the application may go on with background tasks.
+        self.permits: list[Permit] = []
         # Whether the customer has got an error, so that a handler which starts now can serve nobody.
         self.has_failed = False
         # Whether a limiter has answered in place of the application.
@@ -184,16 +187,6 @@ class Exchange:
         finally:
             await _finish_all([bill.fail(error) for bill in bills])
 
-    async def cancel(self) -> None:
-        """Reports to all bills that the server has ended the request."""
-        bills = [bill for bill in self.bills if bill.is_free_if_canceled()]
-        if not bills:
-            return
-        try:
-            await self.poll()
-        finally:
-            await _finish_all([bill.cancel() for bill in bills])
-
     async def send(self, message: Message) -> None:
         kind = message["type"]
         if self._start is None and (status := message.get("status") or HANDSHAKE_STATUSES.get(kind)):
@@ -210,6 +203,8 @@ class Exchange:
             _keep(self.bills)
         if kind in _BODIES and not message.get("more_body"):
             self._is_whole = True
+            for permit in self.permits:
+                permit.discard()
             self._inbox.is_complete |= self._is_outermost
             # Starlette's BaseHTTPMiddleware ends a failed stream like this, and raises its exception afterward.
             if not (self.bills and "more_body" in message and self._start and _is_stream(self._start)):
@@ -228,8 +223,7 @@ class Exchange:
             await work
         except BaseException as error:
             self.has_failed = True
-            is_canceled = self._is_outermost and isinstance(error, asyncio.CancelledError)
-            await (self.cancel() if is_canceled else self.fail(self.bills, error))
+            await self.fail(self.bills, error)
             raise
         else:
             if self.bills and not self._is_whole:
@@ -267,7 +261,8 @@ async def _cancel_running() -> None:
         return
     bills = [bill for one in exchanges for bill in one.bills]
     deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_SECONDS
-    await asyncio.wait([asyncio.create_task(one.cancel()) for one in exchanges], timeout=_SHUTDOWN_TIMEOUT_SECONDS)
+    endings = [asyncio.create_task(one.fail(one.bills, asyncio.CancelledError())) for one in exchanges]
+    await asyncio.wait(endings, timeout=_SHUTDOWN_TIMEOUT_SECONDS)
     # The tasks of canceled requests wait for the refunds that they have started.
     while any(bill.is_refunding for bill in bills) and time.monotonic() < deadline:
         await asyncio.sleep(_SHUTDOWN_INTERVAL_SECONDS)

@@ -1,4 +1,4 @@
-"""Keys and request IDs that come from requests, whose text a caller chooses."""
+"""Keys that come from requests, whose text a caller chooses."""
 
 import hashlib
 import re
@@ -9,9 +9,6 @@ from ._types import Key
 
 # Leaves space for the braces and the number that a sliding window adds.
 _KEY_BYTES = 990
-_REQUEST_ID_BYTES = 255
-# The form of the IDs that middleware derives from others: successors and hashes.
-_DERIVED_ID = re.compile("(after|sha256):[0-9a-f]{64}")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
@@ -34,10 +31,3 @@ def account_key(account: Key) -> str:
         raise InvalidError(f"the account must be a str, an int or a UUID, not a {type(account).__name__}")
     name = str(account)
     return bounded(name) if name and not _SURROGATE.search(name) else _hashed(name.encode(errors="surrogatepass"))
-
-
-def sent_id(supplied: str) -> str:
-    """Returns the request ID that middleware sends. No other supplied ID leads to it, or to one of its successors."""
-    encoded = supplied.encode(errors="surrogatepass")
-    is_plain = len(encoded) <= _REQUEST_ID_BYTES and not _DERIVED_ID.fullmatch(supplied)
-    return supplied if is_plain and not _SURROGATE.search(supplied) else _hashed(encoded)

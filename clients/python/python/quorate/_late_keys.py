@@ -60,7 +60,7 @@ class LateKeys:
         context.setdefault(REVIEWS, []).append(partial(self._review, before, checked, repeat))
 
     def _review(
-        self, before: dict[object, int] | None, checked: Iterable[Limit], repeat: Repeat, context: Context
+        self, before: dict[object, int] | None, checked: Iterable[Limit], repeat: Repeat, context: Context, view: str
     ) -> Steps[None]:
         if before is not None and _contents(context).items() <= before.items():
             return
@@ -70,13 +70,22 @@ class LateKeys:
             return
         if late:
             self._warn(
-                "the policy %s was not applied to a request that had its key only after the check; check after "
-                "authentication, with quorate.fastapi.RateLimit, quorate.flask.RateLimit or quorate.drf.throttle",
+                "the policy %s was not applied to a request for %s that had its key only after the check; check after "
+                "authentication, with quorate.fastapi.RateLimit, quorate.flask.RateLimit, or quorate.drf.throttle in "
+                "the view's throttle_classes",
                 " and ".join(sorted(map(str, late))),
+                view,
+                subject=view,
             )
 
 
-def review(context: Context) -> Steps[None]:
-    """Runs the reviews of a request that the application has handled."""
+def _name(handler: object) -> str:
+    handler = getattr(handler, "view_class", None) or getattr(handler, "cls", handler)
+    name = getattr(handler, "__name__", None)
+    return "a route" if name is None else f"{handler.__module__}.{name}"
+
+
+def review(context: Context, handler: object = None) -> Steps[None]:
+    """Runs the reviews of a request that the application has handled. `handler` is the route's, if known."""
     for one in context.pop(REVIEWS, ()):
-        yield from one(context)
+        yield from one(context, _name(handler))

@@ -85,6 +85,21 @@ class Decision:
     def limits(self) -> list[LimitDecision]:
         """The result for each limit. Duplicates are merged, and disabled limits are left out."""
 
+    @property
+    def request_id(self) -> str | None:
+        """Under middleware, the supplied ID as it is bound to the request. Store the order's result under it."""
+
+    @property
+    def is_billed(self) -> bool:
+        """Whether middleware has charged a limit that records usage or spends credits."""
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether `keep_charge` has been called."""
+
+    def keep_charge(self) -> None:
+        """Keeps middleware from refunding this request, however it ends."""
+
     def __bool__(self) -> bool: ...
 
 @final
@@ -435,6 +450,7 @@ class Call(Generic[_T_co]):
     def cancel(self) -> None: ...
 
 def close_all() -> Call[None] | None: ...
+def order_id(id: str, method: str, target: bytes, content_type: str, body: bytes) -> str: ...
 
 @final
 class LimitSpec:
@@ -469,6 +485,11 @@ class Permit:
     def discard(self) -> None: ...
 
 @final
+class Ticket:
+    def charge(self) -> None: ...
+    def waive(self) -> None: ...
+
+@final
 class Billing:
     def assign(self, key: Key, plan: str, anchor: Anchor | None, options: _ChangeOptions) -> Call[PlanChangeResult]: ...
     def unassign(self, key: Key, options: _ChangeOptions) -> Call[bool]: ...
@@ -493,7 +514,6 @@ class Billing:
 @final
 class Connection:
     def __new__(cls, settings: Mapping[str, object]) -> Connection: ...
-    def is_billed(self, policy: str) -> bool: ...
     def set_has_hook(self, has_hook: bool) -> None: ...
     def check(
         self,
@@ -529,8 +549,19 @@ class Connection:
         timeout: Seconds | None,
         on_unavailable: Fallback | None,
     ) -> Call[tuple[Decision, Permit]]: ...
+    def defer(self, limits: Sequence[LimitSpec], timeout: Seconds | None) -> Ticket | None: ...
+    def prepay(
+        self, limits: Sequence[LimitSpec], timeout: Seconds | None
+    ) -> Call[tuple[Decision, Permit, Ticket | None]]: ...
     def admit(
-        self, limits: Sequence[LimitSpec], request_id: str | None, timeout: Seconds | None
+        self,
+        limits: Sequence[LimitSpec],
+        request_id: str | None,
+        timeout: Seconds | None,
+        tickets: Sequence[Ticket] = ...,
+    ) -> Call[tuple[Decision, Permit]]: ...
+    def admit_unbilled(
+        self, limits: Sequence[LimitSpec], timeout: Seconds | None, tickets: Sequence[Ticket] = ...
     ) -> Call[tuple[Decision, Permit]]: ...
     def settle(self, handle: str, actual: Amounts, timeout: Seconds | None) -> Call[Settled]: ...
     def refund(self, charged: Decision | str, timeout: Seconds | None) -> Call[int]: ...

@@ -1,4 +1,4 @@
-"""Tells middleware around an application which `OPTIONS` requests and redirects were answered without a handler.
+"""Tells middleware around an application which `OPTIONS` requests, 405s and redirects were answered without a handler.
 
 Those are free of billed limits. A handler's own redirect may be the work that is sold, so without evidence it is billed.
 """
@@ -8,21 +8,19 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from ._unchecked import method_of
+from ._tickets import method_of
 
+NOT_ALLOWED = 405
 _REDIRECTS = (301, 302, 303, 307, 308)
 # Frameworks add a slash or switch to HTTPS with these. A handler ends a form's submission with one of the others.
 _CANONICAL_REDIRECTS = (301, 307, 308)
 
 
-def is_unsupported_options(context: Mapping[str, Any], status: int) -> bool:
-    return status == 405 and method_of(context) == "OPTIONS"
-
-
 def flask_answers(request: Any) -> bool:
-    """Returns whether Flask answers `request` by itself, because it is `OPTIONS` or its router redirects."""
+    """Returns whether Flask answers `request` by itself, because it is `OPTIONS`, or its router redirects or sends 405."""
     if request.routing_exception is not None:
-        return request.method == "OPTIONS" or getattr(request.routing_exception, "code", None) in _REDIRECTS
+        status = getattr(request.routing_exception, "code", None)
+        return request.method == "OPTIONS" or status in (*_REDIRECTS, NOT_ALLOWED)
     return request.method == "OPTIONS" and getattr(request.url_rule, "provide_automatic_options", False)
 
 
@@ -43,12 +41,12 @@ def _is_own_url(context: Mapping[str, Any], location: str) -> bool:
 
 
 def is_unhandled(context: Mapping[str, Any], status: int, headers: Iterable[tuple[str, str]]) -> bool:
-    """Returns whether the response that starts is one to `OPTIONS` or a redirect, for which no handler has run."""
+    """Returns whether the response that starts is 405, or one to `OPTIONS` or a redirect without a handler."""
+    if status == NOT_ALLOWED:
+        return True
     is_options = method_of(context) == "OPTIONS"
     if not (is_options or status in _REDIRECTS):
         return False
-    if is_unsupported_options(context, status):
-        return True
     flask = sys.modules.get("flask")
     if flask is not None and flask.has_request_context():
         return flask_answers(flask.request)

@@ -9,23 +9,25 @@ from ._addresses import address_key, asgi_origin
 from ._api_keys import asgi_api_key
 from ._clients import AsyncClient, Client
 from ._exchange import EXCHANGE, HANDSHAKE_STATUSES, Exchange, decoded, encoded, watching_shutdown
-from ._guard import (
+from ._hooks import watch_starlette
+from ._late_keys import REVIEWS, review
+from ._limiter import (
     DECISION,
     TRY_AGAIN_LATER,
     Admitted,
     AsyncAlso,
     Callback,
-    Guard,
+    Limiter,
     Limits,
     Rejected,
+    Verdict,
     can_respond,
     unless_left,
 )
-from ._hooks import watch_starlette
-from ._late_keys import REVIEWS, review
+from ._orders import Supplied, cut_off, declared_length, require_space
 from ._run import finish_steps
+from ._tickets import OpenTicket, allows_origin
 from ._types import Key, Seconds
-from ._unchecked import MARK, Mark
 from ._unhandled import is_unhandled
 
 __all__ = ["RateLimitMiddleware", "api_key", "client_address"]
@@ -35,8 +37,34 @@ Message: TypeAlias = _exchange.Message
 Receive: TypeAlias = _exchange.Receive
 Send: TypeAlias = _exchange.Send
 
-# A stream that a rejection has replaced is interrupted after this many messages, because it may never end.
-_MAX_DROPPED_MESSAGES = 16
+
+class _Replay:
+    """Reads a request's body ahead of the application, whose `receive` then gets it again."""
+
+    def __init__(self, scope: Scope, receive: Receive) -> None:
+        self._scope, self._receive = scope, receive
+        self.receive = receive
+
+    async def read(self) -> bytes:
+        if self._scope["type"] != "http":
+            return b""
+        require_space(declared_length(self._scope))
+        body, has_more = bytearray(), True
+        while has_more:
+            message = await self._receive()
+            if message["type"] != "http.request":
+                raise cut_off()
+            body += message.get("body", b"")
+            require_space(len(body))
+            has_more = message.get("more_body", False)
+        whole = bytes(body)
+        unread: list[Message] = [{"type": "http.request", "body": whole, "more_body": False}]
+
+        async def receive_again() -> Message:
+            return unread.pop() if unread else await self._receive()
+
+        self.receive = receive_again
+        return whole
 
 
 async def _reject(scope: Scope, send: Send, rejected: Rejected) -> None:
@@ -63,10 +91,21 @@ def _adding_headers(scope: Scope, send: Send, verdict: Admitted) -> Send:
             message = {**message, "headers": _with_limits(message, verdict)}
             bill = verdict.bill
             if bill is not None and bill.is_billed and is_unhandled(scope, message["status"], decoded(message)):
-                await finish_steps(bill.waive(message["status"]))
+                await finish_steps(bill.waive())
         await send(message)
 
     return send_with_headers
+
+
+def _ending(ticket: OpenTicket, send: Send) -> Send:
+    async def end_and_send(message: Message) -> None:
+        if status := message.get("status") or HANDSHAKE_STATUSES.get(message["type"]):
+            # Headers may be any iterable, and are read more than once.
+            message = {**message, "headers": list(message["headers"])} if "headers" in message else message
+            ticket.respond(status, answers_preflight=ticket.is_preflight and allows_origin(decoded(message)))
+        await send(message)
+
+    return end_and_send
 
 
 def api_key(header: str) -> Callable[[Mapping[str, Any]], str | None]:
@@ -78,7 +117,7 @@ def api_key(header: str) -> Callable[[Mapping[str, Any]], str | None]:
     return asgi_api_key(header)
 
 
-def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Mapping[str, Any]], str | None]:
+def client_address(trusted_proxies: Sequence[str]) -> Callable[[Mapping[str, Any]], str | None]:
     """Returns the default key function, for use in your own `key` or `also`.
 
     It takes a scope or a Starlette `Request`, and returns the client's IPv4 address or IPv6 /64, or None.
@@ -89,9 +128,12 @@ def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Mapping[str
 class RateLimitMiddleware:
     """Checks a limit before each request or WebSocket handshake, and answers denials with 429.
 
-    The application finds the decision in `scope["quorate.decision"]`. A concurrency limit is held until it returns.
-    Each function of the scope may be asynchronous. A policy that records usage or spends credits does not count a
-    request that a shutdown cancels, nor `OPTIONS` or a redirect for which no handler has run.
+    The application finds the decision in `scope["quorate.decision"]`. A concurrency limit is held until the response
+    ends. Each function of the scope may be asynchronous.
+
+    A limit is billed if its policy records usage or spends credits. It does not count a status from 500 up, an
+    exception, a shutdown, a later limiter's refusal, or `OPTIONS`, 405 or a redirect without a handler, unless the
+    application calls `decision.keep_charge()`. The request's other limits still count those.
 
     Args:
         app: The application.
@@ -99,26 +141,28 @@ class RateLimitMiddleware:
         policy: The policy's name, or a function of the scope that returns it. None exempts a request.
         limits: In place of `policy`, `key`, `cost` and `also`, a function of the scope that returns a list of `Limit`s.
             They are charged together or not at all. An item may be None, and an empty list exempts the request.
-        if_unchecked: Whether to let the request pass, and to check it when its response starts, but only if no limiter
-            further in has seen it, as when authentication has refused it. An exemption, or a grant under other
-            policies, does not count if the status is 401 or 403. A denial replaces a status from 400 up, or any response
-            to a GET or HEAD. A CORS preflight that succeeds is not charged.
+        if_unchecked: Whether this is the guard, which stands before authentication. It refuses a key that is over its
+            limit before anything runs, give or take 8 requests for each process. Its limits join the check of the first
+            later limiter, and cost nothing if that denies the request. A CORS preflight that succeeds is free.
         skip: A function of the scope that returns whether to pass the request without a check, as for a health probe.
             No other function runs for such a request, and it gets no decision.
         key: A function of the scope that returns the key. None gets 400. The default is the client's IP address.
         cost: The cost, or a function of the scope that returns it.
         also: Further limits, which are charged with the first or not at all. Each is the name of a policy, with the
             same key and cost, a `Limit`, or a function of the scope that returns a `Limit` or None.
-        request_id: A function of the scope that returns the request's ID, or None. A repeat is not charged, and
-            reaches the application with `decision.replayed`. The application must do its work once for each ID.
+        request_id: A function of the scope that returns the request's ID, an `Order`, or None. The limiter binds the ID
+            to the method, the target and the body, which it buffers up to 8 MiB. A repeat is not billed, and reaches the
+            application with `decision.replayed`. The application must do its work once for each `decision.request_id`.
             A repeat that ends with a status of 400 or above does not keep the order billed. If the customer has left
             before the application starts, the request is refunded, and the application does not run.
-        refund_on: The statuses of responses whose charge is refunded. An exception, a cancellation and a stream that
-            fails before its first chunk count as 500, and a refused WebSocket handshake as 403. Nothing is refunded
-            after the first chunk, or if the customer has hung up after the application started.
+        refund_on: Further statuses that refund the billed limits, or all limits if none is billed. An exception, a
+            cancellation and a stream that fails before its first chunk count as 500, and a refused WebSocket handshake
+            as 403. Nothing is refunded after the first chunk, or if the customer has hung up after the application
+            started.
         timeout: How long a request waits for its decision, until the circuit breaker opens. The default is the client's
             timeout, but a request that has an ID and fails closed waits at least 3 seconds.
         trusted_proxies: The networks whose X-Forwarded-For the default key believes, and "unix" for a Unix socket.
+            The default key requires it. Pass [] if callers connect directly.
         headers: The kinds of rate limit headers: "x-ratelimit", "x-ratelimit-epoch", "draft6", or "draft8" to
             "draft10".
     """
@@ -135,14 +179,14 @@ class RateLimitMiddleware:
         key: Callback[Scope, Key | None] | None = None,
         cost: int | Callback[Scope, int] = 1,
         also: Sequence[AsyncAlso[Scope]] = (),
-        request_id: Callback[Scope, Key | None] | None = None,
+        request_id: Callback[Scope, Supplied] | None = None,
         refund_on: Container[int] = (),
         timeout: Seconds | None = None,
-        trusted_proxies: Sequence[str] = (),
+        trusted_proxies: Sequence[str] | None = None,
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
-        self._app, self._if_unchecked = app, if_unchecked
-        self._guard: Guard[Scope] = Guard(
+        self._app = app
+        self._limiter: Limiter[Scope] = Limiter(
             client,
             asgi_origin,
             policy,
@@ -156,6 +200,7 @@ class RateLimitMiddleware:
             timeout=timeout,
             trusted_proxies=trusted_proxies,
             headers=headers,
+            if_unchecked=if_unchecked,
         )
         if "starlette.applications" in sys.modules:
             watch_starlette()
@@ -164,66 +209,36 @@ class RateLimitMiddleware:
         if scope["type"] not in ("http", "websocket"):
             return await self._app(scope, watching_shutdown(receive), send)
         exchange = Exchange(scope, receive, send)
-        if self._if_unchecked:
-            await exchange.run(self._check_afterwards(scope, exchange.receive, exchange.send))
-        else:
-            await exchange.run(self._check_first(scope, exchange.receive, exchange.send, exchange))
+        await exchange.run(self._guard(scope, exchange) if self._limiter.is_guard else self._check(scope, exchange))
 
-    async def _check_first(self, scope: Scope, receive: Receive, send: Send, exchange: Exchange) -> None:
-        verdict = await finish_steps(self._guard.admit(scope, scope))
+    async def _guard(self, scope: Scope, exchange: Exchange) -> None:
+        verdict, ticket = await finish_steps(self._limiter.guard(scope, scope))
+        send = exchange.send if ticket is None else _ending(ticket, exchange.send)
+        try:
+            await self._serve(scope, exchange.receive, send, exchange, verdict)
+        finally:
+            if ticket is not None:
+                ticket.close()
+
+    async def _check(self, scope: Scope, exchange: Exchange) -> None:
+        replay = _Replay(scope, exchange.receive)
+        verdict = await finish_steps(self._limiter.admit(scope, scope, replay.read))
+        if isinstance(verdict, Admitted):
+            scope[DECISION] = verdict.decision
+        await self._serve(scope, replay.receive, exchange.send, exchange, verdict)
+        if REVIEWS in scope:
+            await finish_steps(review(scope, scope.get("endpoint")))
+
+    async def _serve(self, scope: Scope, receive: Receive, send: Send, exchange: Exchange, verdict: Verdict) -> None:
         if isinstance(verdict, Admitted) and verdict.bill is not None:
             exchange.follow(verdict.bill)
             verdict = await unless_left(verdict, scope)
         if verdict is None:
             await self._app(scope, receive, send)
         elif isinstance(verdict, Rejected):
-            return await _reject(scope, send, verdict)
+            await _reject(scope, send, verdict)
         else:
-            scope[DECISION] = verdict.decision
             try:
                 await self._app(scope, receive, _adding_headers(scope, send, verdict))
             finally:
                 verdict.permit.discard()
-        if REVIEWS in scope:
-            await finish_steps(review(scope))
-
-    async def _check_afterwards(self, scope: Scope, receive: Receive, send: Send) -> None:
-        mark = scope.setdefault(MARK, Mark())
-        has_responded = is_replaced = False
-        dropped = 0
-
-        async def send_checked(message: Message) -> None:
-            nonlocal has_responded, is_replaced, dropped
-            if is_replaced:
-                dropped += 1
-                if dropped > _MAX_DROPPED_MESSAGES:
-                    raise ConnectionAbortedError("a rate limit has replaced this response")
-                return
-            status = None if has_responded else message.get("status") or HANDSHAKE_STATUSES.get(message["type"])
-            has_responded = has_responded or status is not None
-            if status is None or self._guard.lets_response_pass(mark):
-                return await send(message)
-            check = self._guard.check_response(scope, scope, status, decoded(message), scope.get("endpoint"))
-            result = await finish_steps(check)
-            if isinstance(result, Rejected):
-                is_replaced = True
-                return await _reject(scope, send, result)
-            await send({**message, "headers": encoded(result)} if "status" in message else message)
-
-        try:
-            await self._app(scope, receive, send_checked)
-        except Exception:
-            if not has_responded:
-                await self._check_silence(scope, send)
-            if dropped <= _MAX_DROPPED_MESSAGES:
-                raise
-        else:
-            if not has_responded:
-                await self._check_silence(scope, send)
-
-    async def _check_silence(self, scope: Scope, send: Send) -> None:
-        """Checks a request that has ended without a response."""
-        result = await finish_steps(self._guard.check_response(scope, scope, 500, []))
-        # Authentication that raises must not tell a wrong token from a right one.
-        if isinstance(result, Rejected) and scope["type"] == "http":
-            await _reject(scope, send, result)

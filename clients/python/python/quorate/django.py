@@ -2,10 +2,11 @@
 
 import asyncio
 from collections.abc import Callable, Container, Sequence
+from functools import partial
 from typing import Any
 
 from django.conf import settings
-from django.http import HttpRequest
+from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.utils.deprecation import MiddlewareMixin
 
@@ -13,13 +14,23 @@ from ._addresses import address_key
 from ._api_keys import wsgi_api_key
 from ._bill import Bill
 from ._clients import Client
-from ._django import context_of, django_origin, framework_answers, report_response, response_of, watch_endings
+from ._django import (
+    context_of,
+    django_origin,
+    framework_answers,
+    read_body,
+    release_after,
+    report_response,
+    response_of,
+    watch_endings,
+)
 from ._exchange import EXCHANGE
-from ._guard import DECISION, Admitted, Also, Guard, Headers, Limits, Rejected, combined
 from ._late_keys import REVIEWS, review
+from ._limiter import DECISION, Admitted, Also, Limiter, Limits, Rejected, Verdict, combined
+from ._orders import Supplied
 from ._run import wait_for_steps
+from ._tickets import OpenTicket, allows_origin, is_preflight
 from ._types import Key, Seconds
-from ._unchecked import MARK, Mark, is_preflight
 
 __all__ = ["api_key", "client_address", "middleware"]
 
@@ -35,7 +46,7 @@ def api_key(header: str) -> Callable[[HttpRequest], str | None]:
     return lambda request: key(request.META)
 
 
-def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[HttpRequest], str | None]:
+def client_address(trusted_proxies: Sequence[str]) -> Callable[[HttpRequest], str | None]:
     """Returns the default key function, for use in your own `limits`.
 
     It takes a request of Django or REST Framework, and returns the client's IPv4 address or IPv6 /64, or None.
@@ -57,65 +68,38 @@ def _may_have_signed_in(request: HttpRequest) -> bool:
     return getattr(session, "modified", False) and getattr(session, "session_key", None) != key
 
 
-def _set_headers(response: HttpResponseBase, headers: Headers) -> None:
-    for name, value in combined(headers).items():
-        response[name] = value
+def _framework_answers(request: HttpRequest, view: object) -> bool:
+    # A function would do its work for any method, whereas a class may leave OPTIONS to the framework.
+    view_class = getattr(view, "view_class", None) or getattr(view, "cls", None)
+    return framework_answers(request, view_class) and "options" not in getattr(view, "actions", ())
 
 
-def _after_close(response: HttpResponseBase, action: Callable[[], None]) -> None:
-    close = response.close
+class _Middleware(MiddlewareMixin):
+    """Follows a request from its verdict to its end. Under ASGI, Django runs the `process_` methods on a thread."""
 
-    def close_and_act() -> None:
-        try:
-            close()
-        finally:
-            action()
+    _limiter: Limiter[HttpRequest]
 
-    vars(response)["close"] = close_and_act
-
-
-class _BeforeView(MiddlewareMixin):
-    """Checks once all middleware has seen the request. Under ASGI, Django runs these methods on a thread."""
-
-    _guard: Guard[HttpRequest]
-    _limits: object
-
-    def process_view(self, request: HttpRequest, view: object, *_: object) -> HttpResponseBase | None:
-        # A function would do its work for any method, whereas a class may leave OPTIONS to the framework.
-        view_class = getattr(view, "view_class", None) or getattr(view, "cls", None)
-        is_unhandled = framework_answers(request, view_class) and "options" not in getattr(view, "actions", ())
-        if is_unhandled and is_preflight(request.META):
-            return None
-        if self._limits is not None and _is_throttled_by(view, self._limits):
-            return None
-        verdict = wait_for_steps(self._guard.admit(request, context_of(request), is_unhandled=is_unhandled))
+    def _apply(self, request: HttpRequest, verdict: Verdict) -> HttpResponseBase | None:
         if isinstance(verdict, Admitted):
-            request.META[DECISION] = verdict.decision
             vars(request).setdefault("_quorate_admitted", {})[self] = verdict
         # Under ASGI, this thread goes on after the request was canceled, but the view will not run.
-        if vars(request).get("_quorate_interrupted") and (bill := self._take_bill(request)):
+        if vars(request).get("_quorate_interrupted") and (bill := self._interrupt(request)):
             wait_for_steps(bill.give_up())
         return response_of(request, verdict) if isinstance(verdict, Rejected) else None
 
     def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
-        context = context_of(request)
-        # A request that signs its user in has rightly been checked without one.
-        if REVIEWS in context and not _may_have_signed_in(request):
-            wait_for_steps(review(context))
-        context.pop(REVIEWS, None)
         verdict: Admitted | None = vars(request).get("_quorate_admitted", {}).pop(self, None)
         if verdict is None:
             return response
-        if response.streaming:
-            _after_close(response, verdict.permit.discard)
-        else:
-            verdict.permit.discard()
+        release_after(response, verdict.permit)
         if verdict.bill is not None:
             report_response(request, response, verdict.bill)
-        _set_headers(response, verdict.rate_limit_headers(response.status_code, response.items()))
+        for name, value in combined(verdict.rate_limit_headers(response.status_code, response.items())).items():
+            response[name] = value
         return response
 
-    def _take_bill(self, request: HttpRequest) -> Bill | None:
+    def _interrupt(self, request: HttpRequest) -> Bill | None:
+        """Ends a request that gets no response, and returns its bill."""
         verdict: Admitted | None = vars(request).get("_quorate_admitted", {}).pop(self, None)
         if verdict is None:
             return None
@@ -127,7 +111,7 @@ class _BeforeView(MiddlewareMixin):
         try:
             return super().__call__(request)
         except BaseException as error:
-            bill = self._take_bill(request)
+            bill = self._interrupt(request)
             # Under ASGI, only the exchange can tell a cancellation from a hang-up.
             if bill is not None and (EXCHANGE in context_of(request) or not isinstance(error, asyncio.CancelledError)):
                 wait_for_steps(bill.fail(error))
@@ -137,34 +121,63 @@ class _BeforeView(MiddlewareMixin):
         try:
             return await super().__acall__(request)
         except BaseException as error:
-            bill = self._take_bill(request)
+            bill = self._interrupt(request)
             vars(request)["_quorate_interrupted"] = True
             if bill is not None and (exchange := context_of(request).get(EXCHANGE)):
                 await exchange.fail([bill], error)
             raise
 
 
-class _IfUnchecked(MiddlewareMixin):
-    _guard: Guard[HttpRequest]
+class _BeforeView(_Middleware):
+    """Checks once all middleware has seen the request."""
 
-    def process_request(self, request: HttpRequest) -> None:
-        context_of(request).setdefault(MARK, Mark())
+    _limits: object
+
+    def process_view(self, request: HttpRequest, view: object, *_: object) -> HttpResponseBase | None:
+        is_unhandled = _framework_answers(request, view)
+        if is_unhandled and is_preflight(request.META):
+            return None
+        if self._limits is not None and _is_throttled_by(view, self._limits):
+            return None
+        read = partial(read_body, request)
+        verdict = wait_for_steps(self._limiter.admit(request, context_of(request), read, is_unhandled=is_unhandled))
+        if isinstance(verdict, Admitted):
+            request.META[DECISION] = verdict.decision
+        return self._apply(request, verdict)
 
     def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
         context = context_of(request)
-        if self._guard.lets_response_pass(context[MARK]):
-            return response
-        view = request.resolver_match and request.resolver_match.func
-        result = wait_for_steps(
-            self._guard.check_response(request, context, response.status_code, list(response.items()), view)
-        )
-        if not isinstance(result, Rejected):
-            _set_headers(response, result)
-            return response
-        replacement = response_of(request, result)
-        # Closing a response ends the request, so the replaced one's files must wait for that.
-        vars(replacement)["_resource_closers"].extend(vars(response)["_resource_closers"])
-        return replacement
+        # A request that signs its user in has rightly been checked without one.
+        if REVIEWS in context and not _may_have_signed_in(request):
+            wait_for_steps(review(context, request.resolver_match and request.resolver_match.func))
+        context.pop(REVIEWS, None)
+        return super().process_response(request, response)
+
+
+class _Guard(_Middleware):
+    def process_request(self, request: HttpRequest) -> HttpResponseBase | None:
+        verdict, ticket = wait_for_steps(self._limiter.guard(request, context_of(request)))
+        vars(request).setdefault("_quorate_tickets", {})[self] = ticket
+        if isinstance(verdict, Rejected) and is_preflight(request.META):
+            # Middleware further out may add the CORS headers. A browser that gets none sends nothing more.
+            return HttpResponse()
+        return self._apply(request, verdict)
+
+    def _take_ticket(self, request: HttpRequest) -> OpenTicket | None:
+        ticket: OpenTicket | None = vars(request).get("_quorate_tickets", {}).pop(self, None)
+        return ticket
+
+    def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
+        if (ticket := self._take_ticket(request)) is not None:
+            view = request.resolver_match and request.resolver_match.func
+            is_answer = ticket.is_preflight and (allows_origin(response.items()) or _framework_answers(request, view))
+            ticket.respond(response.status_code, answers_preflight=is_answer)
+        return super().process_response(request, response)
+
+    def _interrupt(self, request: HttpRequest) -> Bill | None:
+        if (ticket := self._take_ticket(request)) is not None:
+            ticket.close()
+        return super()._interrupt(request)
 
 
 def middleware(
@@ -177,21 +190,22 @@ def middleware(
     key: Callable[[HttpRequest], Key | None] | None = None,
     cost: int | Callable[[HttpRequest], int] = 1,
     also: Sequence[Also[HttpRequest]] = (),
-    request_id: Callable[[HttpRequest], Key | None] | None = None,
+    request_id: Callable[[HttpRequest], Supplied] | None = None,
     refund_on: Container[int] = (),
     timeout: Seconds | None = None,
-    trusted_proxies: Sequence[str] = (),
+    trusted_proxies: Sequence[str] | None = None,
     headers: Sequence[str] = ("x-ratelimit",),
 ) -> type[MiddlewareMixin]:
     """Returns a middleware class that answers denials with 429. Assign it to a name, and list that in `MIDDLEWARE`.
 
     It checks just before the view, so `request.user` is known. It leaves a view of REST Framework to that view's
-    `quorate.drf.throttle`, if both have the same `limits`. With `if_unchecked`, list it before authentication.
+    `quorate.drf.throttle`, if both have the same `limits`. With `if_unchecked`, list it after CORS and before
+    authentication.
 
     The arguments are those of `quorate.asgi.RateLimitMiddleware`, with synchronous functions of the `HttpRequest`. The
     view finds the decision in `request.META["quorate.decision"]`.
     """
-    guard: Guard[HttpRequest] = Guard(
+    limiter: Limiter[HttpRequest] = Limiter(
         client,
         django_origin,
         policy,
@@ -205,8 +219,11 @@ def middleware(
         timeout=timeout,
         trusted_proxies=trusted_proxies,
         headers=headers,
+        if_unchecked=if_unchecked,
         has_user_in_context=False,
     )
-    base = _IfUnchecked if if_unchecked else _BeforeView
+    base = _Guard if if_unchecked else _BeforeView
     watch_endings()
-    return type("RateLimitMiddleware", (base,), {"_guard": guard, "_limits": staticmethod(limits) if limits else None})
+    return type(
+        "RateLimitMiddleware", (base,), {"_limiter": limiter, "_limits": staticmethod(limits) if limits else None}
+    )

@@ -131,7 +131,7 @@ def backend(lockout: Lockout, address: Callable[[HttpRequest], str | None]) -> t
     if not isinstance(lockout, Lockout):
         raise InvalidError(f"backend takes a quorate.Lockout, not {lockout!r}")
     if not callable(address):
-        raise InvalidError(f"address must be a function of the request, such as client_address(), not {address!r}")
+        raise InvalidError(f"address must be a function of the request, such as client_address([]), not {address!r}")
     user_logged_in.connect(_record_backend)
     return type("LockoutBackend", (_Backend,), {"_lockout": lockout, "_address": staticmethod(address)})
 

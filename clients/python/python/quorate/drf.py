@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.http.response import HttpResponseBase
 from rest_framework.exceptions import APIException, Throttled
+from rest_framework.settings import api_settings
 from rest_framework.throttling import BaseThrottle
 
 from ._bill import Bill
@@ -19,14 +20,17 @@ from ._django import (
     django_origin,
     framework_answers,
     keep_uncached,
+    read_body,
+    release_after,
     report_response,
     response_of,
     watch_endings,
 )
-from ._guard import DECISION, Admitted, Also, Guard, Limits, Rejected, combined
+from ._limiter import DECISION, Admitted, Also, Limiter, Limits, Rejected, combined
+from ._orders import Body, Supplied, is_large_form, parsed
 from ._run import wait_for_steps
+from ._tickets import is_preflight
 from ._types import Key, Seconds
-from ._unchecked import is_preflight
 
 # The views read DEFAULT_THROTTLE_CLASSES when they are imported, which imports this module.
 if TYPE_CHECKING:
@@ -49,6 +53,16 @@ class _Failure(APIException):
     def __init__(self, rejected: Rejected) -> None:
         super().__init__(json.loads(rejected.body)["detail"], "rate_limit_failed")
         self.status_code = rejected.status
+
+
+def _read_body(request: "Request") -> Body:
+    """The CSRF check of `SessionAuthentication` makes REST Framework parse any body, which consumes it."""
+    plain, read = request._request, vars(request)
+    # A class stands for what REST Framework has not loaded yet.
+    has_parsed = read["_stream"] is plain and not isinstance(read["_full_data"], type)
+    if vars(plain).get("_read_started"):
+        return parsed(request.data) if has_parsed and "_body" not in vars(plain) else read_body(plain)
+    return parsed(request.data) if is_large_form(request.META) else read_body(plain)
 
 
 def _with_missing_headers(response: HttpResponseBase, rejected: Rejected) -> HttpResponseBase:
@@ -102,7 +116,7 @@ def _amend_response(view: "APIView", verdict: Admitted | Rejected) -> None:
         response: HttpResponseBase = finalize(*arguments, **options)
         if isinstance(verdict, Rejected):
             return _with_missing_headers(response, verdict)
-        verdict.permit.discard()
+        release_after(response, verdict.permit)
         if verdict.bill is not None:
             report_response(view.request, response, verdict.bill)
         # An exception handler may give a later throttle's denial any status.
@@ -126,10 +140,10 @@ def throttle(
     key: "Callable[[Request], Key | None] | None" = None,
     cost: "int | Callable[[Request], int]" = 1,
     also: "Sequence[Also[Request]]" = (),
-    request_id: "Callable[[Request], Key | None] | None" = None,
+    request_id: "Callable[[Request], Supplied] | None" = None,
     refund_on: Container[int] = (),
     timeout: Seconds | None = None,
-    trusted_proxies: Sequence[str] = (),
+    trusted_proxies: Sequence[str] | None = None,
     headers: Sequence[str] = ("x-ratelimit",),
     require_key: bool = False,
 ) -> type[BaseThrottle]:
@@ -139,10 +153,13 @@ def throttle(
 
     The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of DRF's `Request`. If `key` returns
     None, as for an anonymous user, the client's address is the key; with `require_key`, the request gets 400.
-    The view finds the decision in `request.META["quorate.decision"]`. A concurrency limit is held until it returns.
+    So it needs `trusted_proxies`, `require_key`, or REST Framework's `NUM_PROXIES = 0`.
+    The view finds the decision in `request.META["quorate.decision"]`. A concurrency limit is held until the response ends.
     With `limits`, a CORS preflight is not charged, unless the view has its own `options`.
     """
-    guard: Guard[Request] = Guard(
+    if limits is None and trusted_proxies is None and api_settings.NUM_PROXIES == 0:
+        trusted_proxies = ()
+    limiter: Limiter[Request] = Limiter(
         client,
         django_origin,
         policy,
@@ -172,7 +189,8 @@ def throttle(
             is_unhandled = framework_answers(request, view)
             if limits is not None and is_unhandled and is_preflight(request.META):
                 return True
-            verdict = wait_for_steps(guard.admit(request, context_of(request), is_unhandled=is_unhandled))
+            read = functools.partial(_read_body, request)
+            verdict = wait_for_steps(limiter.admit(request, context_of(request), read, is_unhandled=is_unhandled))
             if verdict is not None:
                 _amend_response(view, verdict)
             if isinstance(verdict, Admitted):

@@ -4,6 +4,7 @@ import inspect
 import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, MutableMapping, Sequence
+from functools import partial
 from typing import Annotated, Any, cast
 
 import fastapi
@@ -12,27 +13,29 @@ from fastapi.concurrency import run_in_threadpool
 from fastapi.exceptions import RequestValidationError
 from fastapi.requests import HTTPConnection
 from starlette.exceptions import HTTPException as StarletteException
+from starlette.requests import ClientDisconnect
 
 from ._addresses import asgi_origin
 from ._bill import FAILED, Bill
 from ._clients import AsyncClient, Client
 from ._errors import UnsupportedError
 from ._exchange import EXCHANGE, encoded
-from ._guard import (
+from ._hooks import watch_starlette
+from ._late_keys import REVIEWS, review
+from ._limiter import (
     TRY_AGAIN_LATER,
     Admitted,
     AsyncAlso,
     Callback,
-    Guard,
+    Limiter,
     Limits,
     Rejected,
     can_respond,
     combined,
     unless_left,
 )
-from ._hooks import watch_starlette
-from ._late_keys import REVIEWS, review
 from ._native import Decision
+from ._orders import Body, Supplied, cut_off, declared_length, is_large_form, parsed, require_space, unseen
 from ._run import finish_steps
 from ._types import Key, Seconds
 
@@ -40,7 +43,7 @@ __all__ = ["RateLimit"]
 
 # Older versions do not show a dependency when its route ends, so a request that has timed out would stay billed.
 _OLDEST_VERSION = (0, 121)
-# The name under which the scope has the value of the dependency `limits`, until the guard takes it.
+# The name under which the scope has the value of the dependency `limits`, until the limiter takes it.
 _LIMITS = "quorate.limits"
 # The name under which it has the decision of each `RateLimit`, for a route that depends on one twice.
 _DECISIONS = "quorate.decisions"
@@ -98,6 +101,30 @@ async def _report(scope: MutableMapping[str, Any], bill: Bill, error: BaseExcept
         await finish_steps(bill.fail(error) if status == FAILED else bill.respond(status))
 
 
+async def _read_body(request: HTTPConnection) -> Body:
+    """FastAPI has already read the body if the route declares one. Starlette keeps it in these attributes."""
+    if not isinstance(request, Request):
+        return b""
+    if hasattr(request, "_body"):
+        return await request.body()
+    if request._stream_consumed and request._form is None:
+        raise unseen()
+    body = bytearray()
+    try:
+        if request._stream_consumed or is_large_form(request.scope):
+            return await run_in_threadpool(parsed, (await request.form()).multi_items())
+        require_space(declared_length(request.scope))
+        async for chunk in request.stream():
+            body += chunk
+            require_space(len(body))
+    except ClientDisconnect:
+        raise cut_off() from None
+    if len(body) < declared_length(request.scope):
+        raise unseen()
+    request._body = bytes(body)
+    return request._body
+
+
 def _signature(limits: Callable[..., object]) -> inspect.Signature:
     """Returns a signature for `RateLimit.__call__` by which FastAPI solves `limits` and its dependencies first."""
 
@@ -151,14 +178,14 @@ class RateLimit:
         key: Callback[Request, Key | None] | None = None,
         cost: int | Callback[Request, int] = 1,
         also: Sequence[AsyncAlso[Request]] = (),
-        request_id: Callback[Request, Key | None] | None = None,
+        request_id: Callback[Request, Supplied] | None = None,
         refund_on: Container[int] = (),
         timeout: Seconds | None = None,
-        trusted_proxies: Sequence[str] = (),
+        trusted_proxies: Sequence[str] | None = None,
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
         _require_version()
-        self._guard: Guard[Request] = Guard(
+        self._limiter: Limiter[Request] = Limiter(
             client,
             asgi_origin,
             policy,
@@ -179,7 +206,8 @@ class RateLimit:
             self.__signature__ = _signature(limits)
 
     async def __call__(self, request: HTTPConnection, response: Response) -> AsyncIterator[Decision | None]:
-        verdict = await finish_steps(self._guard.admit(cast("Request", request), request.scope))
+        check = self._limiter.admit(cast("Request", request), request.scope, partial(_read_body, request))
+        verdict = await finish_steps(check)
         if isinstance(verdict, Admitted):
             verdict = await unless_left(verdict, request.scope)
         if verdict is None:
@@ -215,4 +243,4 @@ class RateLimit:
                 if verdict.bill is not None and EXCHANGE not in request.scope:
                     verdict.bill.keep()
         if REVIEWS in request.scope:
-            await finish_steps(review(request.scope))
+            await finish_steps(review(request.scope, request.scope.get("endpoint")))

@@ -2,6 +2,7 @@
 
 import functools
 import inspect
+import io
 import sys
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, TypeVar, cast
@@ -16,18 +17,20 @@ from ._api_keys import wsgi_api_key
 from ._caching import uncached
 from ._clients import Client
 from ._errors import InvalidError
-from ._guard import DECISION, Admitted, Also, Guard, Limits, Rejected, combined, own_name
 from ._late_keys import REVIEWS, review
+from ._limiter import DECISION, Admitted, Also, Limiter, Limits, Rejected, combined
+from ._orders import Body, Supplied, is_large_form, parsed, read_stream, unseen
 from ._run import wait_for_steps
 from ._streams import is_file, watched
+from ._tickets import TICKETS, is_preflight
 from ._types import Key, Seconds
-from ._unchecked import MARK, is_preflight, mark_exempt
 from ._unhandled import flask_answers
 
 __all__ = ["RateLimit", "api_key", "client_address"]
 
 View = TypeVar("View", bound=Callable[..., Any])
 
+_FORMS = ("application/x-www-form-urlencoded", "multipart/form-data")
 # The name under which the environment has the verdict of each `RateLimit` that has seen the request.
 _VERDICTS = "quorate.verdicts"
 # The attribute that lists the `RateLimit`s that decorate a view. `functools.wraps` copies it to outer decorators.
@@ -51,7 +54,7 @@ def api_key(header: str) -> Callable[[Request], str | None]:
     return lambda request: key(request.environ)
 
 
-def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Request], str | None]:
+def client_address(trusted_proxies: Sequence[str]) -> Callable[[Request], str | None]:
     """Returns the default key function, for use in your own `limits`.
 
     It takes Flask's `request`, and returns the client's IPv4 address or IPv6 /64, or None.
@@ -69,6 +72,21 @@ def _decorators(view: object) -> list[object]:
         listed = getattr(view_class, "method_decorators", ())
         found += [*getattr(method, _DECORATORS, ()), *(listed.get(name, ()) if isinstance(listed, Mapping) else listed)]
     return found
+
+
+def _read_body() -> Body:
+    """Werkzeug keeps what it has read in these attributes, and a hook such as a CSRF check may have parsed a form."""
+    read = vars(request)
+    if read.get("_cached_data") is not None:
+        return request.get_data()
+    if ("form" in read and request.mimetype in _FORMS) or is_large_form(request.environ):
+        return parsed(request.form, request.files)
+    was_touched = "stream" in read
+    body = read_stream(request.stream.read, request.environ)
+    if was_touched and not body and "transfer-encoding" in request.headers:
+        raise unseen()
+    read["stream"] = io.BytesIO(body)
+    return body
 
 
 def _session_entries() -> set[str]:
@@ -100,13 +118,13 @@ class RateLimit:
         key: Callable[[Request], Key | None] | None = None,
         cost: int | Callable[[Request], int] = 1,
         also: Sequence[Also[Request]] = (),
-        request_id: Callable[[Request], Key | None] | None = None,
+        request_id: Callable[[Request], Supplied] | None = None,
         refund_on: Container[int] = (),
         timeout: Seconds | None = None,
-        trusted_proxies: Sequence[str] = (),
+        trusted_proxies: Sequence[str] | None = None,
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
-        self._guard: Guard[Request] = Guard(
+        self._limiter: Limiter[Request] = Limiter(
             client,
             _origin,
             policy,
@@ -143,12 +161,11 @@ class RateLimit:
             early_response = preprocess(*context)
             if early_response is not None:
                 return early_response
-            # A request without a route is left to the middleware with `if_unchecked`, if there is one.
-            if request.routing_exception is not None and MARK in request.environ:
+            # A request without a route is left to the guard, if there is one.
+            if request.routing_exception is not None and TICKETS in request.environ:
                 return None
             view = app.view_functions.get(request.endpoint or "")
-            if (request.endpoint or "").rpartition(".")[2] == "static" and own_name(view) is None:
-                mark_exempt(request.environ)
+            if (request.endpoint or "").rpartition(".")[2] == "static" and str(view.__module__).startswith("flask."):
                 return None
             if request.method == "OPTIONS" and getattr(request.url_rule, "provide_automatic_options", False):
                 return None if is_preflight(request.environ) else self._check()
@@ -181,7 +198,7 @@ class RateLimit:
         if self in verdicts:
             return None
         verdict = verdicts[self] = wait_for_steps(
-            self._guard.admit(request, environ, is_unhandled=flask_answers(request))
+            self._limiter.admit(request, environ, _read_body, is_unhandled=flask_answers(request))
         )
         if isinstance(verdict, Rejected):
             return flask.current_app.response_class(verdict.body, verdict.status, verdict.headers)
@@ -194,7 +211,7 @@ class RateLimit:
     def _finish(self, verdict: Admitted | None, session_entries: set[str], response: Response) -> Response:
         # A request that signs its user in adds to the session, and has rightly been checked without a user.
         if REVIEWS in request.environ and _session_entries() <= session_entries:
-            wait_for_steps(review(request.environ))
+            wait_for_steps(review(request.environ, flask.current_app.view_functions.get(request.endpoint or "")))
         request.environ.pop(REVIEWS, None)
         if verdict is None:
             return response

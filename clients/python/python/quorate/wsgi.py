@@ -1,8 +1,8 @@
 """Middleware for WSGI applications, such as those of Flask and Django."""
 
-import sys
+import io
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence, Sized
-from contextlib import contextmanager
+from functools import partial
 from http import HTTPStatus
 from typing import Any, TypeAlias
 
@@ -10,13 +10,14 @@ from ._addresses import address_key, wsgi_origin
 from ._api_keys import wsgi_api_key
 from ._bill import Bill
 from ._clients import Client
-from ._guard import CUSTOMER_LEFT, DECISION, Admitted, Also, Guard, Headers, Limits, Rejected
+from ._flask_cors import flask_behind, with_cors
 from ._late_keys import REVIEWS, review
-from ._native import Permit
+from ._limiter import CUSTOMER_LEFT, DECISION, Admitted, Also, Headers, Limiter, Limits, Rejected
+from ._orders import Supplied, declared_length, read_stream
 from ._run import wait_for_steps
 from ._streams import failing, is_file
+from ._tickets import OpenTicket, allows_origin
 from ._types import Key, Seconds
-from ._unchecked import MARK, Mark
 from ._unhandled import is_unhandled
 
 __all__ = ["RateLimitMiddleware", "api_key", "client_address"]
@@ -31,16 +32,21 @@ def _close(body: Iterable[bytes]) -> None:
 
 
 class _Body:
-    """A response body that holds a permit until the server closes it."""
+    """A response body that holds a permit or a ticket until it ends, or the server closes it."""
 
-    def __init__(self, body: Iterable[bytes], permit: Permit) -> None:
-        self._body, self._permit = body, permit
+    def __init__(self, body: Iterable[bytes], release: Callable[[], None]) -> None:
+        self._body, self._release = body, release
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(self._body)
+        try:
+            # `yield from` would close the body a second time.
+            for chunk in self._body:  # noqa: UP028
+                yield chunk
+        finally:
+            self._release()
 
     def close(self) -> None:
-        self._permit.discard()
+        self._release()
         _close(self._body)
 
 
@@ -90,7 +96,7 @@ class _BilledResponse:
         write = self._start_response(status, headers, *exception)
         self._status = int(status[:3])
         if self._bill.is_billed and is_unhandled(self._environ, self._status, headers):
-            wait_for_steps(self._bill.waive(self._status))
+            wait_for_steps(self._bill.waive())
 
         def write_chunk(chunk: bytes) -> object:
             if chunk:
@@ -115,67 +121,39 @@ class _BilledResponse:
             _close(self._body)
 
 
-def _reject(environ: Environ, start_response: StartResponse, rejected: Rejected, *exception: object) -> list[bytes]:
+def _reject(environ: Environ, start_response: StartResponse, rejected: Rejected) -> list[bytes]:
     headers = [*rejected.headers, ("content-length", str(len(rejected.body)))]
     phrase = "Client Closed Request" if rejected is CUSTOMER_LEFT else HTTPStatus(rejected.status).phrase
-    start_response(f"{rejected.status} {phrase}", headers, *exception)
+    start_response(f"{rejected.status} {phrase}", headers)
     return [] if environ.get("REQUEST_METHOD") == "HEAD" else [rejected.body]
 
 
-def _flask_view() -> object:
-    flask = sys.modules.get("flask")
-    if flask is None or not flask.has_request_context() or flask.request.method == "OPTIONS":
-        return None
-    return flask.current_app.view_functions.get(flask.request.endpoint)
+def _with_ticket(
+    ticket: OpenTicket, serve: Callable[[StartResponse], Iterable[bytes]], start_response: StartResponse
+) -> Iterable[bytes]:
+    """Ends the ticket when the response starts, which an application may leave until its body is read."""
+    has_started = False
+
+    def end_and_start(status: str, headers: Headers, *exception: object) -> Any:
+        nonlocal has_started
+        has_started = True
+        ticket.respond(int(status[:3]), answers_preflight=ticket.is_preflight and allows_origin(headers))
+        return start_response(status, headers, *exception)
+
+    try:
+        body = serve(end_and_start)
+    except BaseException:
+        ticket.close()
+        raise
+    return body if has_started else _Body(body, ticket.close)
 
 
-class _UncheckedResponse:
-    """The response to one request under `if_unchecked`. An application may start it while its body is being read."""
-
-    def __init__(self, guard: Guard[Environ], environ: Environ, start_response: StartResponse) -> None:
-        self._guard, self._environ, self._start_response = guard, environ, start_response
-        self._mark: Mark = environ.setdefault(MARK, Mark())
-        self._has_started = False
-        self._body: Iterable[bytes] = ()
-        self._replacement: list[bytes] | None = None
-
-    def run(self, app: Callable[[Environ, StartResponse], Iterable[bytes]]) -> Iterable[bytes]:
-        with self._charging_failures():
-            self._body = app(self._environ, self._start)
-        return self._body if self._has_started and self._replacement is None else self
-
-    def _check(self, status: int, headers: Headers) -> Headers | Rejected:
-        is_due, self._has_started = not (self._has_started or self._guard.lets_response_pass(self._mark)), True
-        if not is_due:
-            return headers
-        return wait_for_steps(self._guard.check_response(self._environ, self._environ, status, headers, _flask_view()))
-
-    @contextmanager
-    def _charging_failures(self) -> Iterator[None]:
-        try:
-            yield
-        except Exception:
-            self._check(500, [])
-            raise
-
-    def _start(self, status: str, headers: Headers, *exception: object) -> Any:
-        if self._replacement is None:
-            result = self._check(int(status[:3]), headers)
-            if not isinstance(result, Rejected):
-                return self._start_response(status, result, *exception)
-            self._replacement = _reject(self._environ, self._start_response, result, *exception)
-        return lambda _: None
-
-    def __iter__(self) -> Iterator[bytes]:
-        with self._charging_failures():
-            for chunk in self._body if self._replacement is None else ():
-                if self._replacement is not None:
-                    break
-                yield chunk
-        yield from self._replacement or ()
-
-    def close(self) -> None:
-        _close(self._body)
+def _read_body(environ: Environ) -> bytes:
+    # Without a length, a read may block forever, unless the server ends the stream.
+    has_body = declared_length(environ) or environ.get("wsgi.input_terminated")
+    body = read_stream(environ["wsgi.input"].read, environ) if has_body else b""
+    environ["wsgi.input"] = io.BytesIO(body)
+    return body
 
 
 def api_key(header: str) -> Callable[[Mapping[str, Any]], str | None]:
@@ -188,7 +166,7 @@ def api_key(header: str) -> Callable[[Mapping[str, Any]], str | None]:
     return wsgi_api_key(header)
 
 
-def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Mapping[str, Any]], str | None]:
+def client_address(trusted_proxies: Sequence[str]) -> Callable[[Mapping[str, Any]], str | None]:
     """Returns the default key function, for use in your own `key` or `also`.
 
     It takes a WSGI environment, and returns the client's IPv4 address or IPv6 /64, or None.
@@ -201,7 +179,7 @@ class RateLimitMiddleware:
 
     The application finds the decision in `environ["quorate.decision"]`. A concurrency limit is held until the response
     is sent. The arguments are those of `quorate.asgi.RateLimitMiddleware`, with synchronous functions of the WSGI
-    environment.
+    environment. Around Flask, a guard's rejection gets the CORS headers of the `after_request` functions.
     """
 
     def __init__(
@@ -216,14 +194,14 @@ class RateLimitMiddleware:
         key: Callable[[Environ], Key | None] | None = None,
         cost: int | Callable[[Environ], int] = 1,
         also: Sequence[Also[Environ]] = (),
-        request_id: Callable[[Environ], Key | None] | None = None,
+        request_id: Callable[[Environ], Supplied] | None = None,
         refund_on: Container[int] = (),
         timeout: Seconds | None = None,
-        trusted_proxies: Sequence[str] = (),
+        trusted_proxies: Sequence[str] | None = None,
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
-        self._app, self._if_unchecked = app, if_unchecked
-        self._guard: Guard[Environ] = Guard(
+        self._app, self._flask = app, flask_behind(app) if if_unchecked else None
+        self._limiter: Limiter[Environ] = Limiter(
             client,
             wsgi_origin,
             policy,
@@ -237,24 +215,38 @@ class RateLimitMiddleware:
             timeout=timeout,
             trusted_proxies=trusted_proxies,
             headers=headers,
+            if_unchecked=if_unchecked,
         )
 
     def __call__(self, environ: Environ, start_response: StartResponse) -> Iterable[bytes]:
-        if self._if_unchecked:
-            return _UncheckedResponse(self._guard, environ, start_response).run(self._app)
-        verdict = wait_for_steps(self._guard.admit(environ, environ))
+        if self._limiter.is_guard:
+            return self._guard(environ, start_response)
+        verdict = wait_for_steps(self._limiter.admit(environ, environ, partial(_read_body, environ)))
         if isinstance(verdict, Rejected):
             return _reject(environ, start_response, verdict)
-        body = self._app(environ, start_response) if verdict is None else self._serve(environ, start_response, verdict)
+        if verdict is not None:
+            environ[DECISION] = verdict.decision
+        body = self._serve(environ, start_response, verdict)
         if REVIEWS in environ:
             wait_for_steps(review(environ))
         return body
 
-    def _serve(self, environ: Environ, start_response: StartResponse, verdict: Admitted) -> Iterable[bytes]:
+    def _guard(self, environ: Environ, start_response: StartResponse) -> Iterable[bytes]:
+        verdict, ticket = wait_for_steps(self._limiter.guard(environ, environ))
+        if isinstance(verdict, Rejected):
+            rejected = verdict if self._flask is None else with_cors(self._flask, environ, verdict)
+            return _reject(environ, start_response, rejected)
+        if ticket is None:
+            return self._serve(environ, start_response, verdict)
+        return _with_ticket(ticket, partial(self._serve, environ, verdict=verdict), start_response)
+
+    def _serve(self, environ: Environ, start_response: StartResponse, verdict: Admitted | None) -> Iterable[bytes]:
+        if verdict is None:
+            return self._app(environ, start_response)
+
         def start_with_headers(status: str, own: Headers, *exception: object) -> Any:
             return start_response(status, verdict.all_headers(int(status[:3]), own), *exception)
 
-        environ[DECISION] = verdict.decision
         try:
             if verdict.bill is None:
                 body = self._app(environ, start_with_headers)
@@ -263,4 +255,4 @@ class RateLimitMiddleware:
         except BaseException:
             verdict.permit.discard()
             raise
-        return _as_sized_as(body, _Body(body, verdict.permit)) if verdict.permit.is_held() else body
+        return _as_sized_as(body, _Body(body, verdict.permit.discard)) if verdict.permit.is_held() else body

@@ -3,25 +3,24 @@
 import json
 from collections.abc import Awaitable, Callable, Container, Hashable, Iterable, Mapping, Sequence
 from functools import partial
+from http import HTTPStatus
 from itertools import chain
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, cast
-from uuid import UUID
 
 from ._addresses import NO_ADDRESS, Origin, address_key
 from ._base import BaseClient
 from ._bill import BILLS, Bill
-from ._caching import uncached
-from ._errors import CostAboveMaxError, Error, InvalidError, UnavailableError
+from ._errors import CostAboveMaxError, Error, InvalidError, Refusal, UnavailableError
 from ._exchange import EXCHANGE, Exchange
-from ._keys import bounded, sent_id
+from ._keys import bounded
 from ._late_keys import REVIEWS, Context, LateKeys
-from ._log import SETUP_INTERVAL_SECONDS, Warnings
+from ._log import Warnings
 from ._native import Decision, Permit, Responder
+from ._orders import ReadBody, Supplied, bound_id
 from ._run import Steps, call_function, finish_steps
 from ._streams import hang_up_probe
+from ._tickets import TICKETS, OpenTicket, is_preflight
 from ._types import Key, Limit, Seconds, is_duration, listed, spec_of
-from ._unchecked import MARK, Mark, cors_headers, is_preflight, is_replaceable, mark_exempt, mark_rejected
-from ._unhandled import is_unhandled
 
 Request = TypeVar("Request")
 T = TypeVar("T")
@@ -40,7 +39,6 @@ DECISION = "quorate.decision"
 _GRANTED = "quorate.granted"
 # The code with which a WebSocket is closed if its handshake cannot get a response.
 TRY_AGAIN_LATER = 1013
-_FRAMEWORKS = ("django", "fastapi", "flask", "rest_framework", "starlette")
 
 
 def _is_rate_limit(header: tuple[str, str]) -> bool:
@@ -75,17 +73,18 @@ class Rejected(NamedTuple):
     headers: Headers
     body: bytes
 
-    def in_place_of(self, headers: Headers) -> "Rejected":
-        """Returns the rejection that replaces a response with `headers`."""
-        return self._replace(headers=self.headers + cors_headers(headers))
+
+# None stands for a request that has had no check.
+Verdict: TypeAlias = Admitted | Rejected | None
+
+
+def _problem(status: int, title: str, detail: str) -> Rejected:
+    body = json.dumps({"status": status, "title": title, "detail": detail}).encode()
+    return Rejected(status, [("content-type", "application/problem+json"), ("cache-control", "no-store")], body)
 
 
 # Nobody reads this response, but access logs show it. The status is the one that nginx logs in this case.
-CUSTOMER_LEFT = Rejected(
-    499,
-    [("content-type", "application/problem+json"), ("cache-control", "no-store")],
-    json.dumps({"status": 499, "title": "Client Closed Request", "detail": "the request was not served"}).encode(),
-)
+CUSTOMER_LEFT = _problem(499, "Client Closed Request", "the request was not served")
 
 
 def combined(headers: Headers) -> dict[str, str]:
@@ -106,15 +105,6 @@ def _bounded(limit: Limit) -> Limit:
     return limit if key is limit.key else limit._replace(key=key)
 
 
-def own_name(handler: object) -> str | None:
-    """Returns the name of a route's handler, unless it is the framework's, as for static files or an API's manual."""
-    handler = getattr(handler, "view_class", handler)
-    module = str(getattr(handler, "__module__", None))
-    if handler is None or module.partition(".")[0] in _FRAMEWORKS:
-        return None
-    return f"{module}.{getattr(handler, '__qualname__', type(handler).__qualname__)}"
-
-
 def _call_each(rules: Sequence[Callback[Request, Limit | None]], request: Request) -> Steps[list[Limit]]:
     limits = []
     for rule in rules:
@@ -123,12 +113,24 @@ def _call_each(rules: Sequence[Callback[Request, Limit | None]], request: Reques
     return limits
 
 
+def _bills(context: Context) -> list[Bill]:
+    exchange: Exchange | None = context.get(EXCHANGE)
+    return context.setdefault(BILLS, []) if exchange is None else exchange.bills
+
+
+def _refuse(context: Context, rejected: Rejected) -> Steps[Rejected]:
+    """Refunds what earlier limiters have billed."""
+    # A review would take the limits that were not granted for ones that were left out.
+    context.pop(REVIEWS, None)
+    for bill in list(_bills(context)):
+        yield from bill.waive()
+    return rejected
+
+
 def _abandon(bill: Bill, permit: Permit, context: Context) -> Steps[Rejected]:
     permit.discard()
-    mark_rejected(context)
-    context.pop(REVIEWS, None)
     yield from bill.give_up()
-    return CUSTOMER_LEFT
+    return (yield from _refuse(context, CUSTOMER_LEFT))
 
 
 async def unless_left(verdict: Admitted, scope: Context) -> Admitted | Rejected:
@@ -144,7 +146,7 @@ async def unless_left(verdict: Admitted, scope: Context) -> Admitted | Rejected:
     return await finish_steps(_abandon(bill, verdict.permit, scope)) if bill.has_left() else verdict
 
 
-class Guard(Generic[Request]):
+class Limiter(Generic[Request]):
     """Decides requests. `quorate.asgi.RateLimitMiddleware` documents the options."""
 
     def __init__(
@@ -158,11 +160,12 @@ class Guard(Generic[Request]):
         key: Callback[Request, Key | None] | None,
         cost: int | Callback[Request, int],
         also: Sequence[AsyncAlso[Request]],
-        request_id: Callback[Request, Key | None] | None,
+        request_id: Callback[Request, Supplied] | None,
         refund_on: Container[int],
         timeout: Seconds | None,
-        trusted_proxies: Sequence[str],
+        trusted_proxies: Sequence[str] | None,
         headers: Sequence[str],
+        if_unchecked: bool = False,
         falls_back_to_address: bool = False,
         has_user_in_context: bool = True,
     ) -> None:
@@ -179,28 +182,47 @@ class Guard(Generic[Request]):
                 "`limits` returns whole limits, so leave out policy, key, cost, also and trusted_proxies; "
                 "`client_address(trusted_proxies)` returns a function for the address"
             )
+        if if_unchecked and request_id is not None:
+            raise InvalidError("if_unchecked takes no request_id; give that to the limiter after authentication")
         if isinstance(refund_on, str) or not isinstance(refund_on, Container):
             raise InvalidError(f"refund_on must hold statuses, as in [422, 500], not {refund_on!r}")
         if timeout is not None and not is_duration(timeout):
             raise InvalidError(f"timeout must be a number of seconds or a timedelta, at least 0, not {timeout!r}")
         self._timeout = timeout
         self._request_id, self._refund_on, self._skip, self._all = request_id, refund_on, skip, limits
-        self._refunds_by_status = refund_on != ()
         self._client, self._connection, self._policy, self._cost = client, client._connection, policy, cost
-        self._fixed_policy = policy if limits is None and isinstance(policy, str) else None
         # Django's middleware and a throttle may share a function, and then count as one limiter.
         self._identity = (id(client), limits if isinstance(limits, Hashable) else id(limits))
-        self._address = address_key(trusted_proxies, origin)
+        needs_address = limits is None and (key is None or falls_back_to_address)
+        self._address = address_key(trusted_proxies if needs_address else trusted_proxies or (), origin)
         self._key, self._falls_back_to_address = key, falls_back_to_address
         self._responder = Responder(client._connection, listed(headers))
         self._warn = Warnings().warn
-        self.warn_of_setup = Warnings(SETUP_INTERVAL_SECONDS).warn
+        self.is_guard = if_unchecked
         # A second call of a function in `also` needs a reason, because its author expects one call for each request.
         self._late_keys = LateKeys(needs_change=limits is None and has_user_in_context)
 
+    def _log_refusal(self, status: int, policies: Sequence[str], cause: object) -> None:
+        names = f" of the policy {' and '.join(policies)}" if policies else ""
+        self._warn("a request gets %d without a check%s: %s", status, names, cause, subject=str(status))
+
     def _missing_key(self, policy: str, advice: str) -> Rejected:
-        self._warn("a request has no key for the policy %s, so it gets 400: %s", policy, advice)
+        self._log_refusal(400, [policy], f"it has no key; {advice}")
         return Rejected(*self._responder.missing_key(policy))
+
+    def _failed(self, error: Error, limits: list[Limit]) -> Rejected:
+        """Returns the response to an error, or raises one that is the application's."""
+        policies = [one.policy for one in limits]
+        if isinstance(error, Refusal):
+            rejected = _problem(error.status, HTTPStatus(error.status).phrase, error.detail)
+        elif error._failure is None or not limits:
+            raise error
+        else:
+            rejected = Rejected(*self._responder.failed(policies, error._failure))
+        if not isinstance(error, CostAboveMaxError) and error.kind != "key_reused":
+            cause = f"{error}; it has no fallback" if isinstance(error, UnavailableError) else error
+            self._log_refusal(rejected.status, policies, cause)
+        return rejected
 
     def _all_limits(self, function: Callback[Request, Limits], request: Request) -> Steps[list[Limit]]:
         result = yield from call_function(function, request)
@@ -218,10 +240,10 @@ class Guard(Generic[Request]):
     def _granted(self, context: Context) -> list[Limit]:
         return cast("list[Limit]", context.setdefault(_GRANTED, {}).setdefault(self._identity, []))
 
-    def _limits(self, request: Request, context: Context) -> Steps[list[Limit] | Rejected | None]:
-        """Returns the limits that the request has yet to pass, or None if it is exempt."""
+    def _limits(self, request: Request, context: Context) -> Steps[list[Limit] | Rejected]:
+        """Returns the limits that the request has yet to pass."""
         if self._skip is not None and (yield from call_function(self._skip, request)):
-            return None
+            return []
         if self._all is not None:
             limits = yield from self._all_limits(self._all, request)
             for limit in limits:
@@ -229,12 +251,12 @@ class Guard(Generic[Request]):
                     advice = f"its Limit in `limits` has none; leave such a limit out, or else {NO_ADDRESS}"
                     return self._missing_key(limit.policy, advice)
             granted = self._granted(context)
-            if self._late_keys.takes_sample():
+            if not self.is_guard and self._late_keys.takes_sample():
                 self._late_keys.watch(context, chain(limits, granted), partial(self._all_limits, self._all, request))
-            return [one for one in map(_bounded, limits) if one not in granted] if limits else None
+            return [one for one in map(_bounded, limits) if one not in granted]
         policy = (yield from call_function(self._policy, request)) if callable(self._policy) else self._policy
         if policy is None:
-            return None
+            return []
         key = (yield from call_function(self._key, request)) if self._key else None
         uses_address = self._key is None or (key is None and self._falls_back_to_address)
         if uses_address:
@@ -255,168 +277,75 @@ class Guard(Generic[Request]):
                 limits.append(_bounded(one))
             elif callable(rule):
                 unused.append(rule)
-        if unused and self._late_keys.takes_sample():
+        if unused and not self.is_guard and self._late_keys.takes_sample():
             self._late_keys.watch(context, limits, partial(_call_each, unused, request))
         return limits
 
-    def _id(self, function: Callback[Request, Key | None], request: Request) -> Steps[str | None]:
-        value = yield from call_function(function, request)
-        if value is None or value == "":
-            return None
-        if isinstance(value, bool) or not isinstance(value, str | int | UUID):
-            raise InvalidError(f"the function `request_id` must return a str, an int, a UUID or None, not {value!r}")
-        return sent_id(str(value))
-
-    def _decide(self, limits: list[Limit], request_id: str | None) -> Steps[tuple[Decision, Permit]]:
-        result: tuple[Decision, Permit] = yield self._connection.admit(
-            list(map(spec_of, limits)), request_id, self._timeout
-        )
-        return result
-
-    def _unbilled(self, limits: list[Limit]) -> list[Limit]:
-        return [one for one in limits if not self._connection.is_billed(one.policy)]
-
-    def _decide_unbilled(self, limits: list[Limit]) -> Steps[tuple[Decision, Permit] | None]:
-        """Checks the limits that are not billed. Returns None if there are none."""
-        while limits := self._unbilled(limits):
-            decision, permit = yield from self._decide(limits, None)
-            # The client may have learned only during the check that a limit is billed.
-            if self._unbilled(limits) == limits:
-                return decision, permit
-            permit.discard()
-            if decision.allowed:
-                yield self._connection.refund(decision, None)
-        return None
-
-    def _bill(self, decision: Decision, limits: list[Limit], has_id: bool, context: Context) -> Bill | None:
-        """Returns the bill of a grant, or None if no ending of the request is free."""
-        unbilled = self._unbilled(limits)
-        is_billed = len(unbilled) < len(limits)
-        if not (is_billed or has_id or self._refunds_by_status):
-            return None
-        return Bill(
-            self._connection,
-            decision,
-            is_billed=is_billed,
-            unbilled=list(map(spec_of, unbilled)),
-            has_id=has_id,
-            refund_on=self._refund_on,
-            has_left=context[EXCHANGE].has_left if EXCHANGE in context else hang_up_probe(context),
-            warn=self._warn,
-        )
-
-    def admit(
-        self, request: Request, context: Context, *, has_run: bool = False, is_unhandled: bool = False
-    ) -> Steps[Admitted | Rejected | None]:
-        """Checks the request's limits, and serves a leaky bucket's delay. Returns None if there is none to check.
-
-        Unless its handler `has_run`, a request that can no longer be served is given up. If it `is_unhandled`, as
-        `OPTIONS` or a redirect that the framework answers, its billed limits and its ID are left out.
-        """
-        # If a function raises, as authentication may, the request is still unchecked.
-        limits = yield from self._limits(request, context)
-        if limits is None:
-            mark_exempt(context)
-            return None
-        if isinstance(limits, Rejected):
-            mark_rejected(context)
-            return limits
-        if not limits:
-            return None
-        request_id = None
-        try:
-            if self._request_id and not is_unhandled:
-                request_id = yield from self._id(self._request_id, request)
-            result = yield from self._decide_unbilled(limits) if is_unhandled else self._decide(limits, request_id)
-        except Error as error:
-            if error._failure is None:
-                raise
-            policies = [one.policy for one in limits]
-            if isinstance(error, UnavailableError):
-                self._warn("cannot check the policy %s: %s; it has no fallback", " and ".join(policies), error)
-            elif not isinstance(error, CostAboveMaxError) and error.kind != "key_reused":
-                self._warn("cannot check the policy %s: %s", " and ".join(policies), error)
-            mark_rejected(context)
-            return Rejected(*self._responder.failed(policies, error._failure))
-        if result is None:
-            mark_exempt(context)
-            return None
-        decision, permit = result
+    def _conclude(
+        self, decision: Decision, permit: Permit, limits: list[Limit], context: Context
+    ) -> Steps[Admitted | Rejected]:
+        """Opens the bill of a grant. Gives up a request that can no longer be served."""
         if not decision.allowed:
-            mark_rejected(context, decision)
-            # A review would take the limits that were not granted for ones that were left out.
-            context.pop(REVIEWS, None)
-            return Rejected(*self._responder.denied(decision))
-        bill = self._bill(decision, self._unbilled(limits) if is_unhandled else limits, request_id is not None, context)
-        if bill is not None:
-            exchange: Exchange | None = context.get(EXCHANGE)
-            if not has_run and ((bill.has_id and bill.has_left()) or (exchange is not None and exchange.has_failed)):
-                return (yield from _abandon(bill, permit, context))
-            (context.setdefault(BILLS, []) if exchange is None else exchange.bills).append(bill)
-        if MARK in context:
-            context[MARK].granted += tuple([one.policy for one in limits])
-        if self._all is not None:
-            self._granted(context).extend(limits)
+            return (yield from _refuse(context, Rejected(*self._responder.denied(decision))))
+        exchange: Exchange | None = context.get(EXCHANGE)
+        if exchange is not None and permit.is_held():
+            exchange.permits.append(permit)
+        has_id = decision.request_id is not None
+        # A guard's ticket holds its charge.
+        if self.is_guard or not (decision.is_billed or has_id or self._refund_on != ()):
+            return Admitted(decision, permit, self._responder, None)
+        has_left = hang_up_probe(context) if exchange is None else exchange.has_left
+        bill = Bill(self._connection, decision, limits, has_id=has_id, refund_on=self._refund_on, has_left=has_left)
+        if (has_id and has_left()) or (exchange is not None and exchange.has_failed):
+            return (yield from _abandon(bill, permit, context))
+        _bills(context).append(bill)
         return Admitted(decision, permit, self._responder, bill)
 
-    def _has_part_in(self, denial: Decision) -> bool:
-        """Returns whether this guard's policy, if it has a fixed one, is among those that have denied."""
-        policy = self._fixed_policy
-        return policy is None or any(one.policy == policy and not one.allowed for one in denial.limits)
+    def admit(
+        self, request: Request, context: Context, read_body: ReadBody, *, is_unhandled: bool = False
+    ) -> Steps[Verdict]:
+        """Checks the request's limits with those of its tickets, and serves a leaky bucket's delay.
 
-    def _has_seen(self, mark: Mark) -> bool:
-        policy = self._fixed_policy
-        return mark.is_rejected or (bool(mark.granted) if policy is None else policy in mark.granted)
-
-    def lets_response_pass(self, mark: Mark) -> bool:
-        """Returns whether `check_response` has nothing to do, whatever the response is."""
-        return mark.denial is None and self._has_seen(mark)
-
-    def check_response(
-        self, request: Request, context: Context, status: int, headers: Headers, handler: object = None
-    ) -> Steps[Headers | Rejected]:
-        """Checks a request as its response starts, unless a limiter has seen it. `handler` is the route's, if known.
-
-        Returns the headers to send in place of `headers`, or a whole other response.
+        If it `is_unhandled`, as `OPTIONS` or a redirect that the framework answers, its billed limits and its ID are
+        left out.
         """
-        mark: Mark = context[MARK]
-        if self._has_seen(mark):
-            # Layers in between add their own headers to a denial, which would show that the token was right.
-            if status != 429 or mark.denial is None:
-                return headers
-            if self._has_part_in(mark.denial):
-                return Rejected(*self._responder.denied(mark.denial)).in_place_of(headers)
-            return uncached(headers)
-        # This includes the 101 of a WebSocket.
-        is_served = status < 300
-        if is_served and is_preflight(context):
-            return headers
-        if (mark.granted or mark.is_exempt) and status not in (401, 403):
-            is_suspect = is_served and not mark.is_exempt
-            if is_suspect and not (self._skip is not None and (yield from call_function(self._skip, request))):
-                self.warn_of_setup(
-                    "a request was served without a check of the policy %s, so a right token passes where a wrong one "
-                    "gets 429; add that policy to the limiter that has checked %s",
-                    self._fixed_policy,
-                    " and ".join(mark.granted),
-                )
-            return headers
-        verdict = yield from self.admit(
-            request, context, has_run=True, is_unhandled=is_unhandled(context, status, headers)
-        )
-        if verdict is None:
-            return headers
-        is_kept = isinstance(verdict, Rejected) and not is_replaceable(context, status)
-        name = own_name(handler)
-        if (is_served and name) or is_kept:
-            self.warn_of_setup(
-                "a request for %s was served without a check before its handler; give the route a limiter, or "
-                "exempt it with `skip`",
-                name or "a route",
-            )
-        if isinstance(verdict, Admitted):
-            verdict.permit.discard()
-            if verdict.bill is not None:
-                yield from verdict.bill.respond(status)
-            return verdict.all_headers(status, headers)
-        return headers if is_kept else verdict.in_place_of(headers)
+        limits: list[Limit] = []
+        try:
+            found = yield from self._limits(request, context)
+            if isinstance(found, Rejected):
+                return (yield from _refuse(context, found))
+            if not (limits := found):
+                return None
+            specs, tickets = list(map(spec_of, limits)), context.get(TICKETS, ())
+            if is_unhandled:
+                decision, permit = yield self._connection.admit_unbilled(specs, self._timeout, tickets)
+            else:
+                supplied = (yield from call_function(self._request_id, request)) if self._request_id else None
+                request_id = yield from bound_id(supplied, context, read_body)
+                decision, permit = yield self._connection.admit(specs, request_id, self._timeout, tickets)
+        except Error as error:
+            return (yield from _refuse(context, self._failed(error, limits)))
+        if self._all is not None and decision.allowed:
+            self._granted(context).extend(limits)
+        return (yield from self._conclude(decision, permit, limits, context))
+
+    def guard(self, request: Request, context: Context) -> Steps[tuple[Verdict, OpenTicket | None]]:
+        """Gives the request a ticket. There is a verdict only if the request had to be checked first."""
+        limits: list[Limit] = []
+        verdict: Verdict = None
+        try:
+            found = yield from self._limits(request, context)
+            if isinstance(found, Rejected):
+                return (yield from _refuse(context, found)), None
+            if not (limits := found):
+                return None, None
+            specs = list(map(spec_of, limits))
+            if (ticket := self._connection.defer(specs, self._timeout)) is None:
+                decision, permit, ticket = yield self._connection.prepay(specs, self._timeout)
+                verdict = yield from self._conclude(decision, permit, limits, context)
+        except Error as error:
+            return (yield from _refuse(context, self._failed(error, limits))), None
+        if ticket is None:
+            return verdict, None
+        context.setdefault(TICKETS, []).append(ticket)
+        return verdict, OpenTicket(ticket, is_preflight(context), self._refund_on)
