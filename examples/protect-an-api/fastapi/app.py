@@ -9,6 +9,7 @@ from fastapi.security import OAuth2PasswordBearer
 from quorate import Limit
 from quorate.asgi import RateLimitMiddleware, client_address
 from quorate.fastapi import RateLimit
+from starlette.types import Scope
 
 PROXIES = os.environ.get("TRUSTED_PROXIES", "10.0.0.0/8").replace(",", " ").split()
 USERS = {f"token-{user}": user for user in range(1000)}  # stands in for your database
@@ -30,12 +31,9 @@ User = Annotated[int | None, Depends(get_current_user)]
 
 async def limits(request: HTTPConnection, user: User) -> list[Limit | None]:
     address = client_ip(request) or ""  # a request without an address gets 400
-    return [
-        Limit("per-user", user) if user is not None else None,
-        Limit("per-address", address),
-        Limit("global", "everyone"),
-        Limit("search", address if user is None else user) if request.scope["endpoint"] is search else None,
-    ]
+    per_user = Limit("per-user", user) if user is not None else None
+    searches = Limit("search", address if user is None else user) if request.scope["endpoint"] is search else None
+    return [per_user, searches, Limit("global", "everyone")]
 
 
 api = APIRouter(dependencies=[Depends(RateLimit(limiter, limits=limits))])
@@ -58,18 +56,15 @@ async def me(user: User) -> dict[str, int]:
     return {"id": user}
 
 
+def probe(scope: Scope) -> bool:
+    return scope["path"].removeprefix(scope.get("root_path", "")) in ("/health", "/metrics")
+
+
 app = FastAPI()
 app.include_router(api)
 app.add_api_route("/health", lambda: "ok")
-# Counts what the dependency never sees, such as wrong tokens, against the address.
-app.add_middleware(
-    RateLimitMiddleware,
-    client=limiter,
-    policy="per-address",
-    if_unchecked=True,
-    trusted_proxies=PROXIES,
-    skip=lambda scope: scope["path"] in ("/health", "/metrics"),
-)
+# Guards every route, and authentication itself. The last middleware is the outermost, so a browser can read a 429.
+app.add_middleware(RateLimitMiddleware, limiter, "per-address", if_unchecked=True, trusted_proxies=PROXIES, skip=probe)
 app.add_middleware(
     CORSMiddleware,
     allow_origins=["https://app.example.com"],

@@ -1,5 +1,6 @@
 import os
 from dataclasses import dataclass
+from typing import Any
 
 import quorate
 from flask import Flask, Request, abort
@@ -10,7 +11,6 @@ from quorate.flask import RateLimit, client_address
 from quorate.wsgi import RateLimitMiddleware
 
 PROXIES = os.environ.get("TRUSTED_PROXIES", "10.0.0.0/8").replace(",", " ").split()
-PROBES = ("/health", "/metrics")
 EXPOSED = ["Retry-After", "X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset"]
 
 
@@ -41,23 +41,19 @@ client_ip = client_address(PROXIES)
 def limits(request: Request) -> list[Limit | None]:
     user = current_user.get_id()
     address = client_ip(request) or ""  # a request without an address gets 400
-    return [
-        Limit("per-user", user) if user is not None else None,
-        Limit("per-address", address),
-        Limit("global", "everyone"),
-        Limit("search", address if user is None else user) if request.endpoint == "search" else None,
-    ]
+    per_user = Limit("per-user", user) if user is not None else None
+    searches = Limit("search", address if user is None else user) if request.endpoint == "search" else None
+    return [per_user, searches, Limit("global", "everyone")]
 
 
-RateLimit(limiter, limits=limits, skip=lambda request: request.path in PROBES).init_app(app)
-# Counts what that check never sees, such as wrong tokens, against the address.
+def is_probe(environ: dict[str, Any]) -> bool:
+    return environ["PATH_INFO"] in ("/health", "/metrics")
+
+
+RateLimit(limiter, limits=limits, skip=lambda request: is_probe(request.environ)).init_app(app)
+# Guards every route, and authentication itself.
 app.wsgi_app = RateLimitMiddleware(  # type: ignore[method-assign]
-    app.wsgi_app,
-    limiter,
-    "per-address",
-    if_unchecked=True,
-    trusted_proxies=PROXIES,
-    skip=lambda environ: environ["PATH_INFO"] in PROBES,
+    app.wsgi_app, limiter, "per-address", if_unchecked=True, trusted_proxies=PROXIES, skip=is_probe
 )
 
 

@@ -1,13 +1,11 @@
-import quorate
 from django.contrib.auth.models import User
 from django.urls import path
-from orders import StillRunning, once, order_id
-from quorate import Limit
+from orders import StillRunning, once
+from quorate import Client, Limit
 from quorate.drf import throttle
 from reports import make_report
 from rest_framework.authentication import TokenAuthentication
 from rest_framework.exceptions import AuthenticationFailed
-from rest_framework.parsers import JSONParser
 from rest_framework.permissions import IsAuthenticated
 from rest_framework.request import Request
 from rest_framework.response import Response
@@ -30,18 +28,17 @@ def limits(request: Request) -> list[Limit]:
     return [Limit("monthly", customer), Limit("burst", customer), Limit("service", "everyone")]
 
 
-def order_of(request: Request) -> str | None:
-    return order_id(request.method or "", request.get_full_path(), request.headers.get("idempotency-key"), request.body)
+def idempotency_key(request: Request) -> str | None:
+    return request.headers.get("idempotency-key")
 
 
-limiter = quorate.Client()
+limiter = Client()
 
 
 class PaidView(APIView):
     authentication_classes = (BearerAuthentication,)
     permission_classes = (IsAuthenticated,)
-    parser_classes = (JSONParser,)
-    throttle_classes = (throttle(limiter, limits=limits, request_id=order_of, refund_on=range(400, 600)),)
+    throttle_classes = (throttle(limiter, limits=limits, request_id=idempotency_key, refund_on=range(400, 600)),)
 
 
 class Reports(PaidView):
@@ -49,8 +46,9 @@ class Reports(PaidView):
         topic = request.data.get("topic") if isinstance(request.data, dict) else None
         if not isinstance(topic, str):
             return Response({"detail": "Send a topic"}, 422)
+        order = request.META["quorate.decision"].request_id
         try:
-            return Response(once(request.user.get_username(), order_of(request), lambda: make_report(topic)))
+            return Response(once(request.user.get_username(), order, lambda: make_report(topic)))
         except StillRunning:
             return Response({"detail": "This order is still running"}, 409)
 

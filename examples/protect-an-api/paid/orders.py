@@ -1,5 +1,3 @@
-import hashlib
-import json
 import threading
 from collections import defaultdict
 from collections.abc import Callable
@@ -12,13 +10,6 @@ locks: dict[tuple[str, str], threading.Lock] = defaultdict(threading.Lock)
 
 class StillRunning(Exception):
     """Another attempt at the same order is doing its work."""
-
-
-def order_id(method: str, target: str, key: str | None, body: bytes) -> str | None:
-    """Returns a request ID that covers all that the route reads. `target` is the path with its query."""
-    if not key:
-        return None
-    return json.dumps([method, target, key, hashlib.sha256(body).hexdigest()], separators=(",", ":"))
 
 
 def once(customer: str, order: str | None, work: Callable[[], Any]) -> Any:

@@ -18,6 +18,7 @@ Bare = throttle(
     limiter,
     "monthly",
     key=lambda request: request.user.get_username(),
+    require_key=True,
     cost=lambda request: int(request.headers.get("x-cost", "1")),
     request_id=lambda request: request.headers.get("idempotency-key"),
 )

@@ -28,6 +28,8 @@ async def play(request: Request, decision: Decision) -> Response:
         elif step == "refund":
             if not decision.replayed:
                 await limiter.refund(decision)
+        elif step == "keep":
+            decision.keep_charge()
         elif step == "cancel":
             work = asyncio.create_task(asyncio.Event().wait())
             work.cancel()

@@ -55,6 +55,8 @@ def play_under_wsgi(topic: str, environ: dict[str, Any], refund: Callable[[Any],
         elif step == "refund":
             if not environ["quorate.decision"].replayed:
                 refund(environ["quorate.decision"])
+        elif step == "keep":
+            environ["quorate.decision"].keep_charge()
         elif step in ("cancel", "time out"):
             raise Interrupted
         elif step != "raise":
