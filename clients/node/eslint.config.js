@@ -1,6 +1,6 @@
 "use strict";
 
-const globals = ["AbortController", "AbortSignal", "Request", "Response", "TextEncoder", "URL", "crypto", "fetch", "performance"];
+const globals = ["AbortController", "AbortSignal", "Blob", "FormData", "ReadableStream", "Request", "Response", "TextDecoder", "TextEncoder", "URL", "crypto", "fetch", "performance"];
 const nodeGlobals = ["__dirname", "clearInterval", "clearTimeout", "console", "process", "setInterval", "setTimeout", "structuredClone"];
 const rules = [
   ...["curly", "eqeqeq", "no-constant-condition", "no-dupe-keys", "no-empty", "no-fallthrough", "no-shadow", "no-undef"],

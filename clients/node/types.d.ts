@@ -201,6 +201,8 @@ export interface Decision extends Verdict, Replayable {
   headers: Record<string, string>;
   /** For a denial, the body of a 429. It contains no key. */
   problem?: Record<string, unknown>;
+  /** The ID that middleware has bound to the request's method, target and body. Store the result under it and the customer. */
+  requestId?: string;
   /** The error that this client's fallback has replaced. */
   cause?: QuorateError;
 }
@@ -565,6 +567,10 @@ export class Client {
    * has already succeeded stands for the whole ID.
    */
   refund(grant: string | Decision, options?: CallOptions): Promise<number>;
+  /** Keeps the charge of a middleware's decision, even if its request then fails. Call it before the response starts. */
+  keepCharge(decision: Decision): void;
+  /** Refunds the billed requests of middleware that have no response yet, and waits up to 5 s for its refunds. Call it before exiting. */
+  close(): Promise<void>;
   /** Takes a place under a concurrency limit. It lasts for the policy's `ttl` unless it is renewed. */
   takePermit(policy: string, key: Key, options?: Amounts & KeyedOptions): Promise<DecisionWithHandle>;
   /** Returns a later handle, or undefined if the permit no longer counts. */
@@ -635,6 +641,7 @@ export function parseRetryAfter(value: string | null | undefined, now?: Date | n
 /** The parts of Express's request that the middleware uses. */
 export interface ExpressRequest {
   ip?: string | undefined;
+  headers?: object | undefined;
 }
 
 /** The parts of Express's response that the middleware uses. */
@@ -648,16 +655,22 @@ export interface ExpressResponse {
 
 /** The parts of a request that name its caller. Express and Fastify have them. */
 export interface AddressedRequest {
+  /** In a request without a `socket`, such as that of `fetch`, the peer's address. */
   ip?: string | undefined;
   ips?: readonly string[] | undefined;
-  socket?: { remoteAddress?: string | undefined } | undefined;
+  headers?: object | undefined;
+  socket?: { remoteAddress?: string | undefined; destroyed?: boolean | undefined } | undefined;
 }
+
+/** Addresses, networks such as "10.0.0.0/8", and "unix" for a Unix socket, as an array or separated by commas. Empty means none. */
+export type TrustedProxies = string | readonly string[];
 
 /**
  * Returns the key of an IP address: without its port, and in IPv6 as its /64. Other text has no key. Given a request, it returns
- * the middleware's default key: that of `ip`, or of the proxy if that has forwarded no valid address.
+ * the middleware's default key. It then throws unless it is told the proxies: by `trustedProxies`, by that option of a limiter
+ * that has seen the request, or by the framework's own list.
  */
-export function addressKey(source: AddressedRequest | string | null | undefined): string | undefined;
+export function addressKey(source: AddressedRequest | string | null | undefined, trustedProxies?: TrustedProxies): string | undefined;
 // With `key: addressKey`, the middleware's other functions get the request type of the last signature.
 export function addressKey(request: DefaultRequest): string | undefined;
 
@@ -708,22 +721,26 @@ export interface MiddlewareLimit<Request> {
 export interface MiddlewareOptions<Request, Checker = Client> extends MiddlewareLimit<Request> {
   client: Checker;
   limits?: undefined;
+  /** The proxies whose X-Forwarded-For `addressKey` believes, here and in later limiters. The default is the framework's own list. */
+  trustedProxies?: TrustedProxies | undefined;
   /**
-   * Returns the request's ID, if it has one. A repeat is not charged, so the handler must check the decision's `replayed`. A repeat
-   * is decided anew if its grant was refunded, or its denial's `Retry-After` has passed. A request whose customer has left before
-   * the handler starts is given up, and so is a repeat that ends with a status of 400 or above.
+   * Returns the ID that the customer has supplied, if any. The limiter binds it to the method, the target and the body. A repeat is
+   * not billed, so the handler must do its work once for each `decision.requestId`. A repeat is decided anew if its grant was
+   * refunded, or its denial's `Retry-After` has passed. A repeat that ends with a status of 400 or above is given up.
    */
-  requestId?: ((request: Request) => string | null | undefined | Promise<string | null | undefined>) | undefined;
+  requestId?: FromRequest<Request, SuppliedId> | undefined;
   /** How long a repeat of `requestId` is recognized. The default is 600,000. */
   requestTtlMs?: number | undefined;
-  /** Whether a refused request's late grant is refunded. The default is `"gateway"`; see `CheckOptions`. */
-  refundIfLate?: boolean | "gateway" | undefined;
   /**
-   * The statuses whose requests are refunded. A response that the application destroys before its first chunk counts as 500, and
-   * a refused upgrade as 403. A hang-up during the handler refunds nothing. The client needs the method `refund`.
+   * The statuses that refund the billed limits, besides those from 500 up. Without billed limits, only these refund, and all limits.
+   * A response that the application destroys before its first chunk counts as 500, and a refused upgrade as 403. A hang-up during
+   * the handler refunds nothing. The client needs the method `refund`.
    */
   refundOn?: RefundOn | undefined;
 }
+
+/** If the limiter cannot see the body, as with a stream, `bodyDigest` must stand for all of it. */
+export type SuppliedId = string | { id: string | null | undefined; bodyDigest: string } | null | undefined;
 
 /** A list of statuses, or a function of the status that is not `async`. */
 export type RefundOn = readonly number[] | ((status: number) => boolean);
@@ -737,8 +754,8 @@ export interface SeveralLimitsOptions<Request, Checker = Client> extends Omit<Mi
 /** The calls that middleware makes: `check` for one limit, and `checkAll` for several. A unit test can pass its own. */
 export type CheckingClient = Pick<Client, "check" | "checkAll">;
 
-/** Middleware calls `refund`, with the decision, only if it has `refundOn`. */
-export type RefundingClient = CheckingClient & Partial<Pick<Client, "refund">>;
+/** Middleware calls `refund`, with the decision, only if it has `refundOn`, and `adjust` only for a debt of `ifUnchecked`. */
+export type RefundingClient = CheckingClient & Partial<Pick<Client, "refund" | "adjust">>;
 
 export type RequestLimiterOptions<Request> =
   | MiddlewareOptions<Request, CheckingClient | RefundingClient>
@@ -758,7 +775,7 @@ export interface Admitted {
 /** The response to a request that may not proceed. */
 export interface Rejected {
   allowed: false;
-  /** 429 for a denial, 400 for a missing key, 503 for an outage, and 499 if the request has ended during its check or delay. */
+  /** 429 for a denial, 400 for a missing key, 413 for a body that is too large for an ID, 503 for an outage, and 499 if the request has ended during its check or delay. */
   status: number;
   headers: Record<string, string>;
   /** Problem details, as JSON. */
@@ -773,19 +790,26 @@ export interface HeaderSource {
   getHeader(name: string): unknown;
 }
 
-/**
- * Checks a request, and under a leaky bucket waits for its turn. It sets nothing on `response`. To see the status, as `refundOn` and
- * a failed repeat need, it must get a response of `node:http` or `node:http2`, or Fastify's reply.
- */
-export type RequestLimiter<Request> = (request: Request, response?: HeaderSource) => Promise<Admission>;
+/** The `Response` of `fetch`, if the program has its type. */
+type FetchResponse = typeof globalThis extends { Response: { prototype: infer Instance } } ? Instance : never;
 
-/** Returns the check of `expressMiddleware`, for another framework's hook. It rejects with the errors that would go to `next`. */
-export function requestLimiter<Request = AddressedRequest>(options: RequestLimiterOptions<Request>): RequestLimiter<Request>;
+export interface RequestLimiter<Request> {
+  /** Returns the refusal, or else the response of `handler` with the limits' headers. Its status and body decide the bill. */
+  (request: Request, handler: (decision: Decision | undefined) => FetchResponse | PromiseLike<FetchResponse>): Promise<FetchResponse>;
+  /**
+   * Checks a request, and under a leaky bucket waits for its turn. It sets nothing on `response`. To see the status, as refunds
+   * and `ifUnchecked` need, it must get a response of `node:http` or `node:http2`, or Fastify's reply.
+   */
+  (request: Request, response?: HeaderSource): Promise<Admission>;
+}
+
+/** Returns the check of `expressMiddleware`, for another framework. It rejects with the errors that would go to `next`. */
+export function requestLimiter<Request = AddressedRequest>(options: RequestLimiterOptions<Request> & UncheckedOption): RequestLimiter<Request>;
 
 export interface UncheckedOption {
   /**
-   * Makes this the limiter before authentication. It lets a request go on, and checks it only if its response starts and no other
-   * limiter has done so. A refusal then replaces a status from 400 up, and any response to GET or HEAD.
+   * Makes this the guard before authentication. Its limits join the check of the next limiter, or else are charged when the
+   * response starts. A key that is nearly used up, or has 8 requests uncharged, is checked before anything else runs.
    */
   ifUnchecked?: boolean | undefined;
 }
@@ -827,7 +851,7 @@ export interface NestContext {
 
 /**
  * Returns a guard for `UseGuards`, which answers as `expressMiddleware` or `fastifyHook` does, and puts the decision in the same
- * place. It sends a refusal itself, so that no exception filter sees it.
+ * place. It sends a refusal itself, so that no exception filter sees it. It fails a call that is no HTTP request.
  */
 export function nestGuard<Request = DefaultRequest>(options: RequestLimiterOptions<Request>): {
   canActivate(context: NestContext): Promise<boolean>;

@@ -1,4 +1,4 @@
-// The user that authentication adds to a request, as Passport and Fastify have applications declare it.
+// The members that authentication and the limiter add to a request, as Passport and Fastify have applications declare it.
 import "fastify";
 
 declare global {
@@ -12,5 +12,6 @@ declare global {
 declare module "fastify" {
   interface FastifyRequest {
     user: { id: number } | null;
+    quorate?: import("quorate").Decision;
   }
 }

@@ -1,4 +1,4 @@
-// Runs one of the Node applications with the route /metrics: `node with-metrics.js express|fastify|nestjs`.
+// Runs one of the Node applications with the route /metrics: `node with-metrics.js express|fastify|hono|nestjs`.
 import { createServer } from "node:http";
 import { createMetrics } from "./metrics.js";
 
@@ -14,6 +14,10 @@ const APPLICATIONS = {
     await app.ready();
     return app.routing;
   },
+  async hono() {
+    const { getRequestListener } = await import("@hono/node-server");
+    return getRequestListener((await import("./hono/app.js")).createApp(onDecision).fetch);
+  },
   async nestjs() {
     /** @type {typeof import("./nestjs/app.js")} */
     const { createApp } = await import(new URL("dist/app.js", import.meta.url).href);
@@ -23,7 +27,7 @@ const APPLICATIONS = {
 };
 
 const name = process.argv[2] ?? "";
-if (!Object.hasOwn(APPLICATIONS, name)) throw new Error("usage: node with-metrics.js express|fastify|nestjs");
+if (!Object.hasOwn(APPLICATIONS, name)) throw new Error("usage: node with-metrics.js express|fastify|hono|nestjs");
 const application = await APPLICATIONS[name]();
 
 const server = createServer(async (request, response) => {

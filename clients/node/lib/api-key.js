@@ -2,6 +2,7 @@
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
+const { headerOf } = require("./headers.js");
 const { sha256 } = require("./keys.js");
 
 const HEADER_NAME = /^[\w!#$%&'*+.^`|~-]+$/;
@@ -15,9 +16,8 @@ const KEY_HEX_DIGITS = 32;
  * @returns {string | undefined}
  */
 function singleValue(request, name) {
-  const { headers } = request;
-  const value = typeof headers.get === "function" ? headers.get(name) : headers[name];
-  if (typeof value !== "string") return undefined;
+  const value = headerOf(request, name);
+  if (value === undefined) return undefined;
   /** @type {string[] | undefined} */
   const lines = (request.raw ?? request).rawHeaders;
   // A `Request` shows a repeat only by the separator.

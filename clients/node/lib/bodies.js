@@ -3,7 +3,6 @@
 /** @import * as Api from "../types.d.ts" */
 
 const { AMOUNTS, only } = require("./options.js");
-const { PROCESS, warn } = require("./warn.js");
 
 /**
  * @param {unknown} key
@@ -68,12 +67,8 @@ function single(policy, key, options, names) {
 function blockDuration(durationMs) {
   if (typeof durationMs === "number") return Math.ceil(durationMs);
   const advice = "pass a number of milliseconds, and read a Retry-After header with parseRetryAfter";
-  if (typeof durationMs !== "string" || !(Number(durationMs) > 0)) {
-    throw new TypeError(`the duration of a block is ${durationMs === null ? "null" : `of type ${typeof durationMs}`}; ${advice}`);
-  }
-  // Such text is right if it comes from a setting, and a thousand times too short if it comes from a header.
-  warn(PROCESS, "block text", `a block takes the text "${durationMs}" as milliseconds; ${advice}`);
-  return Math.ceil(Number(durationMs));
+  // The text of a Retry-After header would make a block a thousand times too short.
+  throw new TypeError(`the duration of a block is ${durationMs === null ? "null" : `of type ${typeof durationMs}`}; ${advice}`);
 }
 
 /**

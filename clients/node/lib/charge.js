@@ -26,6 +26,12 @@ const { proxyStatuses } = require("./error.js");
 const servedReplays = new WeakSet();
 
 /**
+ * The grants that stay charged however their requests end.
+ * @type {WeakSet<Api.Decision>}
+ */
+const keptCharges = new WeakSet();
+
+/**
  * For a replay, the grants that its own request got from earlier limiters. If one is of the same check, the request holds it twice.
  * @type {WeakMap<Api.Decision, Api.Decision[]>}
  */
@@ -99,4 +105,4 @@ function mayLackRollback({ body, identity }, { allowed, degraded, limits }) {
   return names.size > 1 && (limits.length < names.size || limits.some((one) => one.charged));
 }
 
-module.exports = { chargeName, earlierGrants, giveUpBody, isInDoubt, lacksGiveUps, mayBeOutage, mayLackRollback, refundBody, servedReplays };
+module.exports = { chargeName, earlierGrants, giveUpBody, isInDoubt, keptCharges, lacksGiveUps, mayBeOutage, mayLackRollback, refundBody, servedReplays };

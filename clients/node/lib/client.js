@@ -5,7 +5,7 @@
 /** @import { Answer, Call } from "./transport.js" */
 
 const { amountsBody, blockDuration, keyText, limitBody, lotId, overrideBody, reservedBody, single } = require("./bodies.js");
-const { chargeName, earlierGrants, giveUpBody, lacksGiveUps, mayBeOutage, refundBody, servedReplays } = require("./charge.js");
+const { chargeName, earlierGrants, giveUpBody, keptCharges, lacksGiveUps, mayBeOutage, refundBody, servedReplays } = require("./charge.js");
 const { Decider } = require("./decider.js");
 const { QuorateError } = require("./error.js");
 const { Identity } = require("./identity.js");
@@ -13,7 +13,9 @@ const { listing, rows } = require("./listing.js");
 const { Observer } = require("./observer.js");
 const { ACQUIRE, CALL, CHANGE, CHECK, CLIENT, KEYED, NAMED, OVERRIDE, PEEK, RESERVE, UNSCHEDULE, flag, only } = require("./options.js");
 const { Permits } = require("./permits.js");
+const { PolicyProbe } = require("./policy-probe.js");
 const { camelCased, decision, explanation, replayMark, usageRows, withScheduled } = require("./results.js");
+const { Returns } = require("./returns.js");
 const { stateBody, syncLatest } = require("./sync.js");
 const { within } = require("./time.js");
 const { Transport } = require("./transport.js");
@@ -30,14 +32,24 @@ const ADJUST_UNSTORED = Symbol("adjustUnstored");
 /** Names a method that only the middleware may call. */
 const ABANDON = Symbol("abandon");
 /** Names a member that only the middleware may use. */
-const PERMITS = Symbol("permits");
+const INTERNALS = Symbol("internals");
+
+/**
+ * @typedef {object} Internals
+ * @property {Transport["policies"]} policies
+ * @property {PolicyProbe} probe
+ * @property {Permits} permits
+ * @property {Returns} returns
+ * @property {Set<{ giveBack(): unknown }>} unfinished The billed requests that have no response yet.
+ */
 
 /** @implements {Api.Client} */
 class Client {
   #transport;
   #decider;
   #observer;
-  #permits;
+  /** @type {Internals} */
+  #internals;
   #waiters = new Waiters();
   #slots = new Slots();
 
@@ -49,11 +61,27 @@ class Client {
     this.#observer = new Observer(settings);
     /** @type {import("./permits.js").Take} */
     const take = (limits, timeoutMs) => this.#take("permits/take", { limits: limits.map(limitBody) }, { timeoutMs });
-    this.#permits = new Permits({ client: this, transport: this.#transport, decider: this.#decider, observer: this.#observer, take });
+    const transport = this.#transport;
+    const returns = new Returns(transport.breaker);
+    const permits = new Permits({ client: this, transport, decider: this.#decider, observer: this.#observer, returns, take });
+    this.#internals = { policies: transport.policies, probe: new PolicyProbe(transport), permits, returns, unfinished: new Set() };
   }
 
-  get [PERMITS]() {
-    return this.#permits;
+  get [INTERNALS]() {
+    return this.#internals;
+  }
+
+  /** @type {Api.Client["close"]} */
+  async close() {
+    const { unfinished, returns } = this.#internals;
+    for (const request of unfinished) request.giveBack();
+    await within(returns.all(), this.#transport.operationTimeoutMs);
+  }
+
+  /** @type {Api.Client["keepCharge"]} */
+  keepCharge(grant) {
+    if (typeof grant?.allowed !== "boolean") throw new TypeError("keepCharge needs the decision that the middleware has given the handler");
+    keptCharges.add(grant);
   }
 
   /** @type {Api.Client["check"]} */
@@ -509,7 +537,7 @@ class Client {
   }
 }
 
-module.exports = { Client, ABANDON, ADJUST_UNSTORED, PERMITS };
+module.exports = { Client, ABANDON, ADJUST_UNSTORED, INTERNALS };
 
 /**
  * @param {any} body A key's balance and lots, as the gateway sends them.

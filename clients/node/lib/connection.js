@@ -5,6 +5,16 @@
 
 const SWITCHING_PROTOCOLS = "HTTP/1.1 101";
 
+/**
+ * Returns the response of `node:http` or `node:http2` that `response` is or wraps, if there is one.
+ * @param {any} response
+ * @returns {any}
+ */
+function nodeResponse(response) {
+  const raw = response?.raw ?? response;
+  return typeof raw?.once === "function" && typeof raw.end === "function" ? raw : undefined;
+}
+
 class Connection {
   #request;
   #response;
@@ -64,33 +74,21 @@ class Connection {
     // The server's own listener frees the parser, which has the connection's latest request.
     const look = () => (this.#wasAlone = socket.parser?.incoming === this.#request);
     socket?.prependListener("close", look);
-    // A pipeline and compression already come close to the number of listeners at which Node warns.
-    if (response.getMaxListeners?.() > 0) response.setMaxListeners(response.getMaxListeners() + 1);
-    response.once("close", () => {
+    this.onClose(() => {
       socket?.off("timeout", record).off("close", look);
       onClose();
     });
   }
 
   /**
-   * Calls `action` before the socket is destroyed, as Express does if a handler throws after it has answered.
-   * @param {() => void} action
-   * @returns {() => void} Cancels that.
+   * @param {() => void} listener
+   * @returns {void}
    */
-  beforeDestroy(action) {
-    const socket = this.#socket;
-    if (!socket?.server || this.#response.socket !== socket) return () => {};
-    const { destroy } = socket;
-    let isWanted = true;
-    const wrapper = (/** @type {any[]} */ ...args) => {
-      if (isWanted) action();
-      return destroy.apply(socket, args);
-    };
-    socket.destroy = wrapper;
-    return () => {
-      isWanted = false;
-      if (socket.destroy === wrapper) socket.destroy = destroy;
-    };
+  onClose(listener) {
+    const response = this.#response;
+    // A pipeline and compression already come close to the number of listeners at which Node warns.
+    if (response.getMaxListeners?.() > 0) response.setMaxListeners(response.getMaxListeners() + 1);
+    response.once("close", listener);
   }
 
   /**
@@ -116,4 +114,4 @@ class Connection {
   }
 }
 
-module.exports = { Connection };
+module.exports = { Connection, nodeResponse };

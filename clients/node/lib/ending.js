@@ -2,6 +2,8 @@
 //
 //   ending                                                       counts as
 //   the customer leaves, or is answered, before the handler      never served: the grant is given back
+//   a later limiter refuses a billed request                     never served
+//   the client is closed before a billed request's response      never served
 //   the response's first chunk or its end                        its status
 //   the application destroys the response before that            500
 //   a refused upgrade                                            403
@@ -11,25 +13,28 @@
 // which leaves the holds of other requests alone.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
+/** @import { Exchange } from "./admission.js" */
+/** @import { LimiterClient } from "./request-check.js" */
 
-const { earlierGrants, servedReplays } = require("./charge.js");
-const { ABANDON } = require("./client.js");
-const { Connection } = require("./connection.js");
-const { HeldResponse } = require("./held-response.js");
+const { earlierGrants, keptCharges, servedReplays } = require("./charge.js");
+const { ABANDON, INTERNALS } = require("./client.js");
+const { Connection, nodeResponse } = require("./connection.js");
+const { warnOfLostRefund } = require("./refunds.js");
 const { Stop } = require("./stop.js");
-const { sleep, within } = require("./time.js");
+const { sleep } = require("./time.js");
 const { errorText, warn } = require("./warn.js");
 
-/** The longest that a response waits for its refund, which then goes on in the background. */
-const REFUND_WAIT_MS = 1000;
+const REDIRECTS = [301, 302, 303, 307, 308];
 /** These can be the answer to a lookup, so `refundOn` alone decides whether they are billed. */
 const NOT_FOUND = [404, 410];
 
 /**
- * @typedef {object} Terms The settings of one limiter.
- * @property {Api.RefundingClient & { [ABANDON]?: (grant: Api.Decision) => Promise<void> | undefined }} client
+ * @typedef {object} Terms
+ * @property {LimiterClient} client
  * @property {((status: number) => unknown) | undefined} refundOn
- * @property {boolean} refundsIfLate
+ * @property {Api.Limit[]} limits Those that a refund gives back.
+ * @property {boolean} isBilled
+ * @property {boolean} isWatched Whether the limiter will see the request end.
  */
 
 /**
@@ -48,41 +53,28 @@ function parseRefundOn({ client, refundOn }) {
   return (status) => statuses.has(status);
 }
 
-/**
- * Returns the response of `node:http` or `node:http2` that `response` is or wraps, if there is one.
- * @param {any} response
- * @returns {any}
- */
-function nodeResponse(response) {
-  const raw = response?.raw ?? response;
-  return typeof raw?.once === "function" && typeof raw.end === "function" ? raw : undefined;
-}
-
-/** The grant of one limiter, for a request that has an ID or whose limiter has `refundOn`. */
+/** The grant of one limiter, for a request that is billed or has an ID, or whose limiter has `refundOn`. */
 class Ending {
   #terms;
   #grant;
+  #exchange;
   #response;
   #connection;
   /** @type {"admitted" | "running" | "left" | "kept" | "returned"} */
   #state = "admitted";
-  /**
-   * The latest answer of `refundOn`, which is asked once for each status.
-   * @type {{ status: number, isRefunded: boolean } | undefined}
-   */
-  #verdict;
 
   /**
    * @param {Terms} terms
    * @param {Api.Decision} grant
-   * @param {unknown} request
-   * @param {unknown} response
+   * @param {Exchange} exchange
    */
-  constructor(terms, grant, request, response) {
+  constructor(terms, grant, exchange) {
     this.#terms = terms;
     this.#grant = grant;
-    this.#response = nodeResponse(response);
-    this.#connection = new Connection(request, this.#response);
+    this.#exchange = exchange;
+    this.#response = nodeResponse(exchange.response);
+    this.#connection = new Connection(exchange.request, this.#response);
+    if (terms.isBilled && terms.isWatched) terms.client[INTERNALS]?.unfinished.add(this);
   }
 
   get hasLeft() {
@@ -91,10 +83,10 @@ class Ending {
 
   /** Whether the handler must not start, as nobody would get its response. */
   get isTooLate() {
-    const { client, refundOn, refundsIfLate } = this.#terms;
+    const { client, refundOn } = this.#terms;
     // An application's own client gives nothing back, so the request is billed.
     if (!client[ABANDON] && !refundOn) return false;
-    return this.hasLeft || (this.#response?.writableEnded === true && (refundsIfLate || refundOn !== undefined));
+    return this.hasLeft || this.#response?.writableEnded === true || this.#state === "returned";
   }
 
   /**
@@ -117,20 +109,31 @@ class Ending {
    */
   giveBack() {
     if (this.#state === "kept" || this.#state === "returned") return undefined;
-    this.#state = "returned";
-    const { client, refundOn } = this.#terms;
+    const isKept = keptCharges.has(this.#grant);
+    this.#leave(isKept ? "kept" : "returned");
+    if (isKept) return undefined;
+    const { client, refundOn, limits } = this.#terms;
     const undone = client[ABANDON]?.(this.#grant);
+    if (undone) client[INTERNALS]?.returns.add(limits, undone);
     if (undone || !refundOn) return undone;
     const refund = async () => client.refund?.(this.#grant);
-    return refund().catch((error) => warn(client, "refund", `a failed request stays charged, as its refund failed: ${errorText(error)}`));
+    return refund().catch((error) => warnOfLostRefund(client, limits, error));
   }
 
   /**
    * Gives the grant back as a later limiter keeps the handler from starting, unless the request has already been served.
-   * @returns {void}
+   * @returns {Promise<unknown> | undefined}
    */
   cancel() {
-    if (!this.#response?.headersSent || this.#response.statusCode >= 400) void this.giveBack();
+    return !this.#response?.headersSent || this.#response.statusCode >= 400 ? this.giveBack() : undefined;
+  }
+
+  /**
+   * Records that a later limiter has refused the request. Unless that is billed, its status decides, if one will be sent.
+   * @returns {Promise<unknown> | undefined}
+   */
+  refuse() {
+    return this.#terms.isBilled || this.hasLeft ? this.cancel() : undefined;
   }
 
   /**
@@ -149,12 +152,20 @@ class Ending {
   start() {
     if (this.#state !== "admitted") return;
     this.#state = "running";
-    const { refundOn } = this.#terms;
-    if (!this.#response || !(refundOn || this.#grant.replayed)) return;
+    const { refundOn, isBilled } = this.#terms;
+    if (!this.#response || !(isBilled || refundOn || this.#grant.replayed)) return;
     this.#watchBody();
-    this.#connection.watchHandshake((status) => this.#end(this.hasLeft ? undefined : status));
+    this.#connection.watchHandshake((status) => this.end(status));
     this.#connection.watchClose(() => this.#close());
-    if (refundOn) this.#holdForRefund();
+  }
+
+  /**
+   * Records the status of the response, unless the request has already ended.
+   * @param {number} status
+   * @returns {void}
+   */
+  end(status) {
+    this.#end(this.hasLeft ? undefined : status);
   }
 
   #watchBody() {
@@ -174,30 +185,6 @@ class Ending {
     }
   }
 
-  /** Sends a refund before the response, so that an immediate retry finds its units. */
-  #holdForRefund() {
-    const held = new HeldResponse(this.#response, (status) => {
-      if (this.#state !== "running" || this.hasLeft || !this.#isRefunded(status)) return undefined;
-      return async () => {
-        let isHeld = true;
-        const release = () => {
-          if (!isHeld) return;
-          isHeld = false;
-          stopWatching();
-          try {
-            held.release({});
-          } catch (error) {
-            held.fail(this.#terms.client, error);
-          }
-        };
-        const stopWatching = this.#connection.beforeDestroy(release);
-        // In an outage, every response would wait in vain.
-        await within(Promise.resolve(this.giveBack()), this.#grant.degraded ? 0 : REFUND_WAIT_MS);
-        release();
-      };
-    });
-  }
-
   #close() {
     const response = this.#response;
     if (this.#state === "running") this.#end(this.#connection.wasDropped ? 500 : undefined);
@@ -210,9 +197,31 @@ class Ending {
   /** @param {number | undefined} status Undefined if the customer has left. */
   #end(status) {
     if (this.#state !== "running") return;
-    if (status === undefined) this.#state = "left";
-    else if (this.#isRefunded(status) || this.#isFailedReplay(status)) void this.giveBack();
-    else this.#state = "kept";
+    if (status === undefined) this.#leave("left");
+    else if (this.#isFree(status) || this.#isRefunded(status) || this.#isFailedReplay(status)) void this.giveBack();
+    else this.#leave("kept");
+  }
+
+  /** @param {"left" | "kept" | "returned"} state */
+  #leave(state) {
+    this.#state = state;
+    this.#terms.client[INTERNALS]?.unfinished.delete(this);
+  }
+
+  /**
+   * Returns whether a billed request has failed, or was answered without a handler.
+   * @param {number} status
+   * @returns {boolean}
+   */
+  #isFree(status) {
+    if (!this.#terms.isBilled) return false;
+    if (status >= 500) return true;
+    const { request, isRouted } = this.#exchange;
+    if (isRouted?.() !== false) return false;
+    if (status === 405 || REDIRECTS.includes(status)) return true;
+    // A handler that is mounted as middleware has no route either, and may serve any method.
+    const response = this.#response;
+    return request.method === "OPTIONS" && (status >= 400 || response.hasHeader("allow") || (status === 204 && response.hasHeader("access-control-allow-methods")));
   }
 
   /**
@@ -229,22 +238,19 @@ class Ending {
    * @returns {boolean}
    */
   #isRefunded(status) {
-    if (this.#verdict?.status === status) return this.#verdict.isRefunded;
     const { client, refundOn } = this.#terms;
-    let isRefunded = false;
     try {
       const answer = refundOn?.(status);
       if (answer instanceof Promise) {
         answer.catch(() => {});
         throw new TypeError("it must return a boolean, and not a promise");
       }
-      isRefunded = Boolean(answer);
+      return Boolean(answer);
     } catch (error) {
       warn(client, "refundOn", `a request stays charged, as refundOn failed for the status ${status}: ${errorText(error)}`);
+      return false;
     }
-    this.#verdict = { status, isRefunded };
-    return isRefunded;
   }
 }
 
-module.exports = { Ending, nodeResponse, parseRefundOn };
+module.exports = { Ending, parseRefundOn };

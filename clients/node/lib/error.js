@@ -33,9 +33,9 @@ const proxyStatuses = new WeakMap();
 
 /**
  * Marks `error` as those of `http-errors` are, so that Express, Fastify and NestJS all answer it with `status`.
- * @param {QuorateError} error
+ * @param {Error} error
  * @param {number} status
- * @returns {QuorateError}
+ * @returns {Error}
  */
 function withStatus(error, status) {
   return Object.assign(error, { status, statusCode: status, expose: true });

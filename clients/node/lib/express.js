@@ -8,7 +8,7 @@ const { middleware } = require("./middleware.js");
 /** @type {Framework} */
 const EXPRESS = {
   raw: (response) => response,
-  route: (request) => request.route?.path,
+  isRouted: (request) => request.route !== undefined,
   setHeaders(response, headers) {
     for (const name of Object.keys(headers)) response.setHeader(name, headers[name]);
   },

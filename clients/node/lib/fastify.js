@@ -8,14 +8,14 @@ const { middleware } = require("./middleware.js");
 /** @type {Framework} */
 const FASTIFY = {
   raw: (reply) => reply.raw,
-  route: (request) => request.routeOptions?.url,
+  isRouted: (request) => !request.is404,
   setHeaders(reply, headers) {
     // Fastify would ignore the headers and skip the handler, and the grant would stay charged.
     if (reply.sent) throw new Error("the request was answered while its rate limit was being checked");
     reply.headers(headers);
   },
   refuse(reply, { status, body }) {
-    // Fastify adds a charset to the content type of a string, which would tell this refusal from that of `ifUnchecked`.
+    // Fastify adds a charset to the content type of a string, which no other framework's refusal has.
     reply.code(status).send(new TextEncoder().encode(body));
   },
   expose(request, _, grant) {

@@ -1,4 +1,4 @@
-// Combines the rate limit headers of stacked middleware.
+// Reads the headers of a request, and combines the rate limit headers of stacked middleware.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
@@ -7,6 +7,16 @@ const TRIPLES = ["x-ratelimit", "ratelimit"].map((prefix) => ["remaining", "limi
 const LISTS = ["ratelimit", "ratelimit-policy"];
 /** A comma inside a quoted string does not end an item. */
 const ITEM = /(?:"(?:[^"\\]|\\.)*"|[^,"])+/g;
+
+/**
+ * @param {any} request That of Node, of a framework, or of `fetch`.
+ * @param {string} name In lowercase.
+ * @returns {string | undefined}
+ */
+function headerOf({ headers }, name) {
+  const value = typeof headers?.get === "function" ? headers.get(name) : headers?.[name];
+  return typeof value === "string" ? value : undefined;
+}
 
 /**
  * @param {unknown} list A header's value, or an array of its lines.
@@ -60,4 +70,4 @@ function stackedHeaders(decision, response) {
   return headers;
 }
 
-module.exports = { stackedHeaders };
+module.exports = { headerOf, stackedHeaders };

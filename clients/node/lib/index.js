@@ -1,7 +1,6 @@
 "use strict";
 
 const { addressKey } = require("./address.js");
-const { requestLimiter } = require("./admission.js");
 const { apiKey } = require("./api-key.js");
 const { Client } = require("./client.js");
 const { QuorateError } = require("./error.js");
@@ -9,6 +8,7 @@ const { expressMiddleware } = require("./express.js");
 const { fastifyHook } = require("./fastify.js");
 const { withLockout } = require("./lockout.js");
 const { nestGuard } = require("./nest.js");
+const { requestLimiter } = require("./request-limiter.js");
 const { parseRetryAfter } = require("./retry-after.js");
 const { QuorateStore } = require("./store.js");
 

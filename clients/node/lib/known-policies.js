@@ -49,8 +49,13 @@ class KnownPolicies {
   }
 
   /** @type {(policy: string) => boolean} */
-  mayHavePermits(policy) {
-    return this.#traits.get(policy)?.hasPermits ?? true;
+  has(policy) {
+    return this.#traits.has(policy);
+  }
+
+  /** @type {(policy: string) => boolean} */
+  hasPermits(policy) {
+    return this.#traits.get(policy)?.hasPermits ?? false;
   }
 
   /** @type {(limits: Limits) => boolean} */

@@ -4,15 +4,13 @@
 
 const { admitter, isAwaited, mayStart } = require("./admission.js");
 const { ABANDON } = require("./client.js");
-const { flag } = require("./options.js");
-const { sleep } = require("./time.js");
-const { uncheckedLimiter } = require("./unchecked.js");
-const { visitOf } = require("./visits.js");
+const { Connection } = require("./connection.js");
+const { ENDED } = require("./refusals.js");
 
 /**
  * @typedef {object} Framework
  * @property {(response: any) => any} raw Returns the response of `node:http`.
- * @property {(request: any) => unknown} route Returns the pattern of the route that has matched, if one has.
+ * @property {(request: any) => boolean} isRouted Returns whether a route has matched.
  * @property {(response: any, headers: Record<string, string>) => void} setHeaders
  * @property {(response: any, refusal: Api.Rejected) => void} refuse
  * @property {(request: any, response: any, grant: Api.Decision) => void} expose Hands the grant to the handler.
@@ -28,36 +26,26 @@ const { visitOf } = require("./visits.js");
  * @returns {(request: any, response: any) => Promise<boolean>} It resolves to whether the request may proceed.
  */
 function limiter(factory, settings, framework, otherOptions) {
-  const steps = admitter(factory, settings, otherOptions);
-  /** @type {Api.CheckingClient & { [ABANDON]?: (grant: Api.Decision) => void }} */
+  const admit = admitter(factory, settings, otherOptions);
+  /** @type {import("./request-check.js").LimiterClient} */
   const client = settings.client;
-  if (flag(/** @type {Api.UncheckedOption} */ (settings), "ifUnchecked", false)) {
-    // A repeat is not charged, so all guesses with one ID would count once.
-    if (settings.requestId) throw new TypeError("ifUnchecked excludes requestId; give that to the limiter after authentication");
-    if (settings.refundOn) throw new TypeError("ifUnchecked excludes refundOn; give that to the limiter after authentication");
-    return uncheckedLimiter(steps, framework, client);
-  }
-  const undoesGrants = settings.refundIfLate !== false || settings.refundOn !== undefined;
 
   /**
    * Ends a request whose handler will not run. The server does not close the half-closed socket of an upgrade.
-   * @param {import("./ending.js").Ending} ending
+   * @param {unknown} request
    * @param {unknown} response
    * @returns {false}
    */
-  function drop(ending, response) {
+  function drop(request, response) {
     const raw = framework.raw(response);
-    if (ending.hasLeft && !raw.writableEnded) raw.destroy?.();
+    if (new Connection(request, raw).isClosed && !raw.writableEnded) raw.destroy?.();
     return false;
   }
 
   return async (request, response) => {
-    const admission = await steps.admit(request, response);
+    const admission = await admit({ request, response, isRouted: () => framework.isRouted(request) });
     const { decision } = admission;
-    // An error would make the framework close the connection, and lose the answer that is held back.
-    if (!admission.allowed && visitOf(request).isAnswered) return false;
-    const ending = admission.allowed ? admission.ending : undefined;
-    if (ending && !isAwaited(request, ending)) return drop(ending, response);
+    if (admission.allowed ? !isAwaited(request, admission) : admission.status === ENDED) return drop(request, response);
     try {
       framework.setHeaders(response, admission.headers);
       if (!admission.allowed) {
@@ -68,13 +56,10 @@ function limiter(factory, settings, framework, otherOptions) {
       if (decision) framework.expose(request, response, decision);
     } catch (error) {
       // Setting a header fails if other middleware has answered meanwhile, as after a timeout. The handler then never runs.
-      if (undoesGrants && ending) void ending.giveBack();
-      else if (undoesGrants && admission.allowed && decision) client[ABANDON]?.(decision);
+      if (admission.allowed && decision) void (admission.ending ? admission.ending.giveBack() : client[ABANDON]?.(decision));
       throw error;
     }
-    if (ending) return (await mayStart(request, ending)) || drop(ending, response);
-    if (decision?.delayMs) await sleep(decision.delayMs);
-    return true;
+    return (await mayStart(request, admission)) || drop(request, response);
   };
 }
 

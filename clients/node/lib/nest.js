@@ -5,7 +5,6 @@
 const { EXPRESS } = require("./express.js");
 const { FASTIFY } = require("./fastify.js");
 const { limiter } = require("./middleware.js");
-const { warn } = require("./warn.js");
 
 /** @type {typeof Api.nestGuard} */
 function nestGuard(settings) {
@@ -15,9 +14,8 @@ function nestGuard(settings) {
     async canActivate(context) {
       const type = context.getType();
       if (type !== "http") {
-        const advice = "put nestGuard only on HTTP controllers, and call the client elsewhere";
-        warn(settings.client, "not HTTP", `a call of the type ${type} was served without a check; ${advice}`);
-        return true;
+        const advice = "put nestGuard only on HTTP controllers; limit a GraphQL endpoint with expressMiddleware or fastifyHook, and call the client elsewhere";
+        throw new TypeError(`nestGuard cannot check a call of the type ${type}; ${advice}`);
       }
       const http = context.switchToHttp();
       const response = /** @type {object} */ (http.getResponse());

@@ -14,13 +14,14 @@ const { process, Deno } = globalThis;
 const builtin = (name) => process.getBuiltinModule(`node:${name}`);
 
 /**
- * Creates `directory` if it is missing, and returns whether it is private to this user.
+ * Returns whether `directory` is private to this user.
  * @param {string} directory
+ * @param {boolean} mayCreate
  * @returns {boolean}
  */
-function isPrivate(directory) {
+function isPrivate(directory, mayCreate) {
   try {
-    builtin("fs").mkdirSync(directory, { recursive: true, mode: 0o700 });
+    if (mayCreate) builtin("fs").mkdirSync(directory, { recursive: true, mode: 0o700 });
     const status = builtin("fs").lstatSync(directory);
     // Windows has neither user IDs nor modes.
     return status.isDirectory() && (!process.geteuid || (status.uid === process.geteuid() && (status.mode & 0o077) === 0));
@@ -44,13 +45,15 @@ function locate(urls) {
   else if (isAbsolute(HOME)) directories.push(join(HOME, ".cache", "quorate"));
   // A container's home is often missing or read-only.
   directories.push(join(builtin("os").tmpdir(), `quorate-${process.geteuid?.() ?? "user"}`));
-  const directory = directories.find(isPrivate);
+  const directory = directories.find((one) => isPrivate(one, true));
   const name = builtin("crypto").createHash("sha256").update(urls.toSorted().join()).digest("hex").slice(0, 32);
   return directory && join(directory, `http-${name}.json`);
 }
 
 class PolicyCache {
   #urls;
+  /** @type {string | undefined} */
+  #located;
 
   /** @param {readonly string[]} urls */
   constructor(urls) {
@@ -60,7 +63,7 @@ class PolicyCache {
   /** @returns {[string, unknown][]} The item of each policy. A missing or damaged file has none. */
   read() {
     try {
-      return Object.entries(JSON.parse(builtin("fs").readFileSync(locate(this.#urls), "utf8")).policies);
+      return Object.entries(JSON.parse(builtin("fs").readFileSync(this.#path(), "utf8")).policies);
     } catch {
       return [];
     }
@@ -73,7 +76,7 @@ class PolicyCache {
    */
   write(items) {
     try {
-      const path = locate(this.#urls);
+      const path = this.#path();
       if (!path) return false;
       const fs = builtin("fs");
       const temporary = `${path}.${crypto.randomUUID()}`;
@@ -92,11 +95,18 @@ class PolicyCache {
   /** @returns {void} */
   remove() {
     try {
-      builtin("fs").unlinkSync(locate(this.#urls));
+      builtin("fs").unlinkSync(this.#path());
     } catch {
       // There is no file.
     }
   }
+
+  /** @returns {string | undefined} */
+  #path() {
+    // A cleaner of temporary files can remove the directory, and another user can then create it.
+    if (!this.#located || !isPrivate(builtin("path").dirname(this.#located), false)) this.#located = locate(this.#urls);
+    return this.#located;
+  }
 }
 
-module.exports = { PolicyCache };
+module.exports = { PolicyCache, builtin };

@@ -1,63 +1,86 @@
-// Warns if a framework trusts too few proxies, or all of them. It never changes a key.
+// Finds out which proxies to trust: from the option `trustedProxies`, or from the framework's own setting.
+//
+// Invariant: a setting that would believe a stranger's X-Forwarded-For is refused, and so is the lack of any setting.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
+/** @import { Network } from "./ip.js" */
 
-const { PROCESS, warn } = require("./warn.js");
+const { contains, parseAddress, parseNetwork } = require("./ip.js");
 
-/** Private, shared (100.64.0.0/10), loopback and link-local addresses, as a socket reports them. */
-const INTERNAL = /^(?:(?:::ffff:)?(?:10|127|192\.168|169\.254|172\.(?:1[6-9]|2\d|3[01])|100\.(?:6[4-9]|[7-9]\d|1[01]\d|12[0-7]))\.|::1$|f[cd][\da-f]{2}:|fe[89ab][\da-f]:)/i;
+/** @typedef {{ networks: Network[], hasUnix: boolean }} Proxies */
+
+const UNIX = "unix";
+const LOOPBACK = /** @type {bigint} */ (parseAddress("127.0.0.1"));
 const FORGED_ADDRESS = "192.0.2.1";
-/** An address that is reserved for documentation, and so is nobody's proxy. */
-const STRANGE_PROXY = "203.0.113.251";
-/** More than any real chain of proxies has, so that trusting a number of hops does not count as trusting all. */
-const STRANGE_HOPS = 32;
-const SETTING = `Express's "trust proxy" or Fastify's trustProxy`;
+/** These are reserved for documentation, and so are nobody's proxies. */
+const STRANGERS = ["203.0.113.251", "2001:db8:ffff:ffff::fb"];
+/** The member by which Express tells its default from an explicit `false`. */
+const EXPRESS_DEFAULT = "@@symbol:trust_proxy_default";
+const REMEDY = `list your proxies' networks, as in "10.0.0.0/8", in the option trustedProxies, Express's "trust proxy" or Fastify's trustProxy`;
+const UNTOLD = `a limit by address must be told its proxies; ${REMEDY}; if there are none, pass trustedProxies: []`;
+const FORGEABLE = `the framework trusts everyone or a number of hops, so callers could choose their address; ${REMEDY}; on a Unix socket, pass trustedProxies: ["unix"]`;
 
 /**
- * The result of `trustsEveryone` by the prototype of requests, of which each application has its own.
- * @type {WeakMap<object, boolean>}
+ * The prototypes of requests whose framework has a safe setting. Each application has its own.
+ * @type {WeakSet<object>}
  */
-const verdicts = new WeakMap();
+const verified = new WeakSet();
 
 /**
- * Returns whether the framework would believe any caller. Fastify hides its setting, so this reads `ip` of a made-up request.
- * @param {object} request
+ * @param {Api.TrustedProxies} option
+ * @returns {Proxies}
+ */
+function parseProxies(option) {
+  const items = typeof option === "string" ? option.split(",") : option;
+  if (!Array.isArray(items)) throw new TypeError(`trustedProxies must list networks, as in ["10.0.0.0/8"], or be empty; it cannot be ${option}`);
+  const names = items.map((item) => String(item).trim()).filter((name) => name !== "");
+  const networks = names.filter((name) => name !== UNIX).map((name) => {
+    const network = parseNetwork(name);
+    if (!network) throw new TypeError(`trustedProxies has ${JSON.stringify(name)}, which is no address, network or "unix"`);
+    if (network.hostBits >= 32n && contains([network], LOOPBACK)) {
+      throw new TypeError(`trustedProxies has ${name}, which lets every caller choose its address; list only your proxies' networks`);
+    }
+    return network;
+  });
+  return { networks, hasUnix: names.includes(UNIX) || contains(networks, LOOPBACK) };
+}
+
+/**
+ * @param {any} request
  * @returns {boolean}
  */
-function trustsEveryone(request) {
-  const headers = { "x-forwarded-for": [FORGED_ADDRESS, ...Array(STRANGE_HOPS).fill(STRANGE_PROXY)].join() };
-  const socket = { remoteAddress: STRANGE_PROXY };
-  const raw = { headers, socket, connection: socket };
-  try {
-    return Object.create(request, Object.getOwnPropertyDescriptors({ ...raw, raw })).ip === FORGED_ADDRESS;
-  } catch {
-    return false;
+function hasSetting(request) {
+  // A mounted Express application inherits the settings of its parent.
+  for (let settings = request.app?.settings; settings; settings = Object.getPrototypeOf(settings)) {
+    if (settings[EXPRESS_DEFAULT] === false) return true;
   }
+  // Fastify has `ips` only under `trustProxy`.
+  return request.raw !== undefined && request.ips !== undefined;
 }
 
 /**
- * @param {Api.AddressedRequest & { headers?: Record<string, unknown> }} request
- * @param {string | undefined} ip The address that the framework has chosen.
- * @returns {void}
+ * Fastify hides its setting, and either framework's can be a function, so this reads `ip` of a made-up request.
+ * @param {object} request
+ * @param {string} remoteAddress
+ * @returns {boolean}
  */
-function warnOfProxies(request, ip) {
-  const forwarded = request.headers?.["x-forwarded-for"];
-  if (typeof forwarded !== "string" || !ip) return;
-  if (INTERNAL.test(ip)) {
-    const entries = forwarded.split(",").map((entry) => entry.trim());
-    const isPeer = ip === request.socket?.remoteAddress;
-    // A listed proxy can have a caller on its own machine.
-    const forwards = isPeer ? !["", ip].includes(entries.at(-1) ?? "") : entries.indexOf(ip) > 0;
-    if (forwards) {
-      warn(PROCESS, "unlisted proxy", `${ip} sends X-Forwarded-For but is not a trusted proxy, so its callers share one limit; list it in ${SETTING}`);
-    }
-  }
-  if (ip === request.socket?.remoteAddress) return;
-  const application = Object.getPrototypeOf(request) ?? PROCESS;
-  if (!verdicts.has(application)) verdicts.set(application, trustsEveryone(request));
-  if (!verdicts.get(application)) return;
-  const advice = `set ${SETTING} to the networks of your proxies, and not to true`;
-  warn(PROCESS, "forged peer", `the framework has replaced the peer by an address that any caller can forge in X-Forwarded-For; ${advice}`);
+function believes(request, remoteAddress) {
+  const socket = { remoteAddress };
+  const raw = { headers: { "x-forwarded-for": FORGED_ADDRESS }, socket, connection: socket };
+  return Object.create(request, Object.getOwnPropertyDescriptors({ ...raw, raw })).ip === FORGED_ADDRESS;
 }
 
-module.exports = { warnOfProxies };
+/**
+ * Throws unless the framework of `request` has been told its proxies, or that there are none.
+ * @param {object} request
+ * @returns {void}
+ */
+function verifyFramework(request) {
+  if (!hasSetting(request)) throw new TypeError(UNTOLD);
+  const application = Object.getPrototypeOf(request);
+  if (verified.has(application)) return;
+  if (STRANGERS.some((stranger) => believes(request, stranger))) throw new TypeError(FORGEABLE);
+  verified.add(application);
+}
+
+module.exports = { parseProxies, verifyFramework };

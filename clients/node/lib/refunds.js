@@ -20,7 +20,7 @@ const { Semaphore } = require("./semaphore.js");
 const { Stop } = require("./stop.js");
 const { sleep, within } = require("./time.js");
 const { OPERATION_TIMEOUT_MS } = require("./transport.js");
-const { warn } = require("./warn.js");
+const { errorText, warn } = require("./warn.js");
 
 const REFUND_TIMEOUT_MS = 30_000;
 /** The first test of the route follows a give-up's first timeout, and a peek. */
@@ -50,6 +50,20 @@ async function ownGrant(charge, grant) {
   const late = (await lateAnswers(charge)).map(decision);
   return [grant, ...late].find((one) => one?.allowed && !one.replayed && !isInDoubt(one));
 }
+
+/**
+ * @param {object} owner
+ * @param {readonly Partial<Api.Limit>[]} limits Empty if only a handle stands for them.
+ * @param {unknown} cause
+ * @returns {void}
+ */
+function warnOfLostRefund(owner, limits, cause) {
+  const amounts = limits.map(({ policy, key, cost = 1 }) => ` ${cost} under the policy ${JSON.stringify(policy)} for the key ${JSON.stringify(`${key}`)}`);
+  warn(owner, "refund", `a call that was not served may stay charged${amounts.join(" and")}, as its refund failed: ${errorText(cause)}`);
+}
+
+/** @type {(charge: Charge) => Api.Limit[]} */
+const limitsOf = ({ body }) => body.limits ?? [body];
 
 class Refunds {
   #transport;
@@ -103,7 +117,7 @@ class Refunds {
    */
   async undo(charge, grant) {
     if (charge.identity.isDeferred) return;
-    if (this.#count >= MAX_PENDING) return this.#warn(`${MAX_PENDING} other refunds are pending`);
+    if (this.#count >= MAX_PENDING) return warnOfLostRefund(this, limitsOf(charge), `${MAX_PENDING} other refunds are pending`);
     const until = performance.now() + Math.min(REFUND_TIMEOUT_MS, charge.identity.longestTimeoutMs);
     const { number, numberTookEffect } = charge.identity;
     this.#count++;
@@ -112,7 +126,7 @@ class Refunds {
       else await this.#holdRepeats(charge, this.#refund(charge, grant, until));
     } catch (/** @type {any} */ error) {
       // Without a grant, these codes mean that nothing was charged.
-      if (grant || !["handle_expired", "idempotency_key_reused"].includes(error?.code)) this.#warn(error);
+      if (grant || !["handle_expired", "idempotency_key_reused"].includes(error?.code)) warnOfLostRefund(this, limitsOf(charge), error);
     } finally {
       this.#count--;
     }
@@ -120,16 +134,17 @@ class Refunds {
 
   /**
    * Sends a refund or a release for which its caller does not wait. It never rejects.
-   * @param {Omit<Call, "timeoutMs">} call
+   * @param {Omit<Call, "timeoutMs"> & { body: any }} call
+   * @param {Api.Limit[]} [limits] The limits to name if it fails.
    * @returns {Promise<Answer | void>} Nothing if it has failed.
    */
-  async sendInBackground(call) {
-    if (this.#count >= MAX_PENDING) return this.#warn(`${MAX_PENDING} other refunds are pending`);
+  async sendInBackground(call, limits = call.body.check?.limits ?? []) {
+    if (this.#count >= MAX_PENDING) return warnOfLostRefund(this, limits, `${MAX_PENDING} other refunds are pending`);
     this.#count++;
     try {
       return await this.#send(call, performance.now() + REFUND_TIMEOUT_MS);
     } catch (error) {
-      return this.#warn(error);
+      return warnOfLostRefund(this, limits, error);
     } finally {
       this.#count--;
     }
@@ -240,7 +255,7 @@ class Refunds {
       if (!grant.allowed) return;
     }
     const body = grant?.handle ? { handle: grant.handle } : refundBody(charge);
-    if (!body) return this.#warn("the shard had no memory for its request ID");
+    if (!body) return warnOfLostRefund(this, limitsOf(charge), "the shard had no memory for its request ID");
     await this.#send({ route: charge.route === "permits/take" ? "permits/release" : "refund", body }, until);
   }
 
@@ -264,14 +279,6 @@ class Refunds {
     }
     throw new QuorateError("deadline", "the cluster did not answer in time");
   }
-
-  /**
-   * @param {unknown} cause
-   * @returns {void}
-   */
-  #warn(cause) {
-    warn(this, "refund", `a refused or canceled call may stay charged, as its refund failed: ${cause}`);
-  }
 }
 
-module.exports = { Refunds };
+module.exports = { Refunds, warnOfLostRefund };

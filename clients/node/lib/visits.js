@@ -1,15 +1,16 @@
-// What the limiters have done with each request, so that they charge it once between them.
+// What the limiters of one request know about each other.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 /** @import { Ending } from "./ending.js" */
+/** @import { Proxies } from "./proxies.js" */
+/** @import { Ticket } from "./ticket.js" */
 
 /**
  * @typedef {object} Visit
- * @property {boolean} isSeen Whether a limiter without `ifUnchecked` has run.
- * @property {boolean} isAnswered Whether a limiter with `ifUnchecked` has begun its check, as the response has started.
- * @property {Api.Limit[]} limits The limits that have been checked.
- * @property {Api.Rejected} [refusal]
- * @property {Ending[]} [endings] The grants whose bills depend on how the request ends.
+ * @property {{ client: object, limits: Api.Limit[] }[]} seen The limits of each limiter that the request has passed.
+ * @property {Ticket[]} tickets Those that no limiter has taken over.
+ * @property {Ending[]} endings The grants whose bills depend on how the request ends.
+ * @property {Proxies} [proxies] Those of the latest limiter that has a list.
  */
 
 /**
@@ -21,6 +22,9 @@ const visits = new WeakMap();
 /** @type {(value: unknown) => boolean} */
 const isObject = (value) => typeof value === "object" && value !== null;
 
+/** @type {() => Visit} */
+const newVisit = () => ({ seen: [], tickets: [], endings: [] });
+
 /**
  * @param {any} request
  * @returns {Visit}
@@ -28,10 +32,18 @@ const isObject = (value) => typeof value === "object" && value !== null;
 function visitOf(request) {
   const known = visits.get(request) ?? visits.get(request?.raw);
   if (known) return known;
-  const visit = { isSeen: false, isAnswered: false, limits: [] };
+  const visit = newVisit();
   if (isObject(request)) visits.set(request, visit);
   if (isObject(request?.raw)) visits.set(request.raw, visit);
   return visit;
 }
 
-module.exports = { visitOf };
+/**
+ * @param {object} request It has been answered, and may be passed to the limiters again.
+ * @returns {void}
+ */
+function forgetVisit(request) {
+  visits.delete(request);
+}
+
+module.exports = { forgetVisit, newVisit, visitOf };

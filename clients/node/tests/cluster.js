@@ -11,7 +11,7 @@ const readline = require("node:readline");
 require("./cache.js");
 
 const BINARIES = process.env.QUORATE_BINARIES ?? path.join(__dirname, "../../../target/debug");
-const PORT = 24200;
+const PORT = Number(process.env.QUORATE_FIRST_PORT ?? 24200);
 
 /**
  * @typedef {object} Cluster

@@ -26,6 +26,7 @@ const { captureWarnings } = require("./warnings.js");
 
 const POLICIES = `policy = [
     { name = "monthly", algorithm = "sliding_log", limit = 1000, window = "1h" },
+    { name = "paid", algorithm = "fixed_window", limit = 1000, calendar = "month", record_usage = true },
     { name = "single", algorithm = "sliding_log", limit = 1, window = "1h" },
     { name = "pace", algorithm = "leaky_bucket", queue = 50, rate = "1/h" },
 ]`;
@@ -59,7 +60,9 @@ class Customer extends Client {
 
   options(others) {
     const cost = (request) => Number(request.headers.cost ?? 1);
-    return { client: this, policy: "monthly", key: () => this.key, cost, requestId: (request) => request.headers.order, ...others };
+    // The limiter runs before any parser.
+    const requestId = (request) => ({ id: request.headers.order, bodyDigest: "" });
+    return { client: this, policy: "monthly", key: () => this.key, cost, requestId, ...others };
   }
 
   async billed(policy = "monthly") {
@@ -222,22 +225,28 @@ for (const [name, start, send = overHttp1] of SERVERS) {
     assert.deepEqual(warnings, []);
   });
 
-  test(`${name}: without refundOn, a failure stays billed`, async (context) => {
+  test(`${name}: by default, a failure refunds a billed limit, and counts against the rate`, async (context) => {
+    const app = await application(context, { policy: undefined, limits: [{ policy: "paid" }, { policy: "monthly" }] });
+    let [expected, sent] = [0, 0];
+    for (const [ending, [handler, bill]] of Object.entries(ENDINGS)) {
+      for (const headers of [{}, { order: ending }]) {
+        await app.run(handler, headers);
+        const used = [await app.customer.billed("paid"), await app.customer.billed()];
+        assert.deepEqual(used, [(expected += bill), ++sent], `${ending} with ${JSON.stringify(headers)}`);
+      }
+    }
+  });
+
+  test(`${name}: without refundOn, a failure stays charged to a limit that is not billed`, async (context) => {
     const app = await application(context, {});
     assert.deepEqual([await app.run(fail), await app.run(fail, { order: "a" }), await app.customer.billed()], [500, 500, 2]);
   });
 
-  test(`${name}: a refund precedes the response, and the handler's own refunds nothing more`, async (context) => {
+  test(`${name}: the handler's own refund beside refundOn refunds nothing more`, async (context) => {
     const app = await application(context, { refundOn: [500] });
     const refunding = (response, decision) => app.customer.refund(decision).then(() => answer(500)(response));
     await app.run(answer(200));
     for (const headers of [{}, { order: "a" }]) assert.deepEqual([await app.run(refunding, headers), await app.customer.billed()], [500, 1]);
-
-    let response;
-    let written;
-    const refund = context.mock.method(app.customer, ABANDON, () => nextTurn().then(() => (response.socket.bytesWritten > written ? "late" : "early")));
-    await app.run((one) => ((response = one), (written = one.socket.bytesWritten), answer(500)(one)));
-    assert.deepEqual(await Promise.all(refund.mock.calls.map((call) => call.result)), ["early"]);
   });
 
   test(`${name}: a customer who leaves before the handler is not billed`, async (context) => {
@@ -478,7 +487,7 @@ test("without a response, a limiter sees a fetch request's signal, and refuses r
   const admission = await requestLimiter(options)(new Request("http://localhost/", { signal: AbortSignal.abort() }));
   assert.deepEqual([admission.allowed, admission.status, await customer.billed()], [false, 499, 0]);
   for (const response of [undefined, { getHeader() {} }]) {
-    await assert.rejects(requestLimiter({ ...options, refundOn })({}, response), { name: "TypeError", message: /refundOn needs the response/ });
+    await assert.rejects(requestLimiter({ ...options, refundOn })({}, response), { name: "TypeError", message: /refundOn and ifUnchecked need a second argument/ });
   }
   assert.deepEqual(Object.keys(await requestLimiter(options)(new Request("http://localhost/"))), ["allowed", "headers", "decision"]);
   assert.equal(await customer.billed(), 1);
@@ -486,11 +495,12 @@ test("without a response, a limiter sees a fetch request's signal, and refuses r
 
 test("orders whose IDs are the successors of a refunded one are each billed", async () => {
   const customer = new Customer();
-  const limit = requestLimiter(customer.options({ cost: 1, requestId: (id) => id }));
+  const limit = requestLimiter(customer.options({ cost: 1, requestId: (id) => ({ id, bodyDigest: "" }) }));
   const ids = ["order"];
   while (ids.length < 5) {
-    await customer.refund((await limit("order")).decision);
-    ids.push(`after:${createHash("sha256").update(ids.at(-1)).digest("hex")}`);
+    const { decision } = await limit("order");
+    await customer.refund(decision);
+    ids.push(`after:${createHash("sha256").update(ids.length === 1 ? decision.requestId : ids.at(-1)).digest("hex")}`);
   }
   for (const id of ids) assert.equal((await limit(id)).decision.replayed, undefined);
   assert.equal(await customer.billed(), 5);
@@ -500,12 +510,12 @@ test("a refund that fails or hangs, or a refundOn that fails, costs no response"
   const warnings = captureWarnings(context);
   const check = async () => ({ allowed: true, headers: {} });
   for (const [refund, choice, warning] of [
-    [fail, refundOn, /stays charged, as its refund failed/],
+    [fail, refundOn, /1 under the policy "p" for the key "k", as its refund failed/],
     [() => new Promise(() => {}), refundOn, /^$/],
     [fail, fail, /refundOn failed for the status 503/],
     [fail, async () => true, /not a promise/],
   ]) {
-    const url = await withExpress(express)(context, [{ client: { check, refund }, policy: "p", refundOn: choice }], answer(503));
+    const url = await withExpress(express)(context, [{ client: { check, refund }, policy: "p", key: () => "k", refundOn: choice }], answer(503));
     assert.equal(await overHttp1(url).status, 503);
     assert.match(warnings.splice(0).join(), warning);
   }

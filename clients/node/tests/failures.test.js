@@ -6,6 +6,7 @@ const { createHash } = require("node:crypto");
 const { test } = require("node:test");
 const { setImmediate } = require("node:timers/promises");
 const { Client, expressMiddleware, parseRetryAfter } = require("..");
+const { orderId } = require("../lib/order-id.js");
 const { floorUnits } = require("../lib/waiting/units.js");
 const { until } = require("./cluster.js");
 const { captureWarnings } = require("./warnings.js");
@@ -14,20 +15,25 @@ const HOUR_MS = 3_600_000;
 const GRANT = { allowed: true, degraded: false, decided_by: "cluster", limits: [] };
 const SPENT = { policy: "p", key: "k", allowed: false, limit: 9, remaining: 0, retry_after_ms: 9 * HOUR_MS };
 const DENIAL = { ...GRANT, allowed: false, retry_after_ms: SPENT.retry_after_ms, limits: [SPENT] };
+const BILLED = "closed;billed";
 const NEVER = new Promise(() => {});
 const failure = (code, mayHaveCharged = false) => ({ code, detail: code, may_have_charged: mayHaveCharged });
 const successor = (id) => `after:${createHash("sha256").update(id).digest("hex")}`;
 
 /**
- * Answers each request by the function or the list for its route.
+ * Answers each request by the function or the list for its route. `policies` is the item that middleware learns.
  * @param {import("node:test").TestContext} context
- * @param {Record<string, Function | object[]>} routes
+ * @param {Record<string, Function | object[] | string>} routes
  * @returns {Record<string, object[]>} The bodies that each route has got.
  */
 function gateway(context, routes) {
   const seen = { check: [], peek: [], reserve: [], refund: [], settle: [], block: [], "permits/take": [], "permits/release": [] };
   context.mock.method(globalThis, "fetch", async (url, { body, signal }) => {
     const route = url.split("/v1/")[1];
+    // Middleware first peeks at a cost of 0, to learn its policy.
+    if (route === "peek" && JSON.parse(body).limits?.[0].cost === 0 && !routes.peek) {
+      return { status: 200, headers: new Map(routes.policies && [["quorate-policies", routes.policies]]), text: async () => JSON.stringify(GRANT) };
+    }
     const index = seen[route].push(JSON.parse(body)) - 1;
     const aborted = new Promise((_, reject) => signal.addEventListener("abort", reject));
     const answer = Array.isArray(routes[route]) ? routes[route][index] : routes[route](JSON.parse(body), signal);
@@ -57,7 +63,7 @@ function visit(options) {
   return new Promise((resolve, reject) => {
     const response = { locals: {}, getHeader() {}, setHeader() {}, end: () => resolve(response.statusCode) };
     const next = (error) => (error ? reject(error) : resolve(response.locals.quorate));
-    expressMiddleware({ policy: "p", key: () => "k", refundIfLate: true, ...options })({}, response, next);
+    expressMiddleware({ policy: "p", key: () => "k", ...options })({ method: "GET" }, response, next);
   });
 }
 
@@ -232,8 +238,8 @@ test("a started settlement or refund completes after its signal aborts", async (
 
 test("the middleware refunds a refused request that the cluster may have charged", async (context) => {
   for (const answer of [failure("internal", true), { ...DENIAL, degraded: true, decided_by: "local" }]) {
-    const seen = gateway(context, { check: [answer], refund: [failure("unavailable"), { changed: 1 }] });
-    await visit({ client: new Client() }).catch(() => {});
+    const seen = gateway(context, { policies: BILLED, check: [answer], refund: [failure("unavailable"), { changed: 1 }] });
+    await visit({ client: new Client(), policy: "billed" }).catch(() => {});
     await until(() => seen.refund.length === 2);
     assert.deepEqual(seen.refund[1], { check: { ...seen.check[0], retry: true } });
   }
@@ -244,7 +250,7 @@ test("under the application's ID, a late grant is refunded before a repeat, unle
     const late = deferred();
     const seen = gateway(context, { check: [late, GRANT], refund: [{ changed: 1 }] });
     const client = new Client({ timeoutMs: 60_000 });
-    const options = { requestId: "r", refundIfLate: true, timeoutMs: 10 };
+    const options = { ...(await orderId({ method: "GET" }, "r")), refundIfLate: true, timeoutMs: 10 };
     await assert.rejects(client.check("p", "k", options), { code: "deadline" });
     await assert.rejects(client.check("p", "k", options), /still being refunded/);
     const repeat = visit({ client, requestId: () => "r" });
@@ -254,22 +260,24 @@ test("under the application's ID, a late grant is refunded before a repeat, unle
   }
 });
 
-test("the middleware sends a plain check if its random ID finds no memory or is turned off", async (context) => {
-  const refused = gateway(context, { check: [failure("full"), GRANT] });
-  assert.equal((await visit({ client: new Client({ proxyRetries: true }) })).allowed, true);
+test("the middleware sends a plain check if its random ID finds no memory, or its policy is not billed", async (context) => {
+  const refused = gateway(context, { policies: BILLED, check: [failure("full"), GRANT] });
+  assert.equal((await visit({ client: new Client({ proxyRetries: true }), policy: "billed" })).allowed, true);
   assert.deepEqual(Object.keys(refused.check[1]), ["limits"]);
   assert.deepEqual(Object.keys(checkHeaders()[1]), ["content-type"]);
 
-  const seen = gateway(context, { check: [GRANT, { ...GRANT, replayed: true }] });
-  await visit({ client: new Client(), refundIfLate: false });
-  assert.equal((await visit({ client: new Client() })).replayed, undefined);
-  assert.deepEqual(seen.check.map(Object.keys), [["limits"], ["limits", "request_id", "request_ttl_ms"]]);
+  const seen = gateway(context, { check: [GRANT] });
+  const client = new Client();
+  await visit({ client });
+  gateway(context, { policies: BILLED, check: (body) => seen.check.push(body) && { ...GRANT, replayed: true } });
+  assert.equal((await visit({ client, policy: "billed" })).replayed, undefined);
+  assert.deepEqual(seen.check.map(Object.keys), [["limits"], ["limits", "request_id"]]);
 });
 
 test("by default the middleware sends a plain check, and leaves its refund to the gateway", async (context) => {
   for (const [onUnavailable, expected] of [["throw", "true"], [{ p: "allow" }, "true"]]) {
     const seen = gateway(context, { check: [GRANT] });
-    await visit({ client: new Client({ onUnavailable }), refundIfLate: undefined });
+    await visit({ client: new Client({ onUnavailable }) });
     assert.deepEqual(Object.keys(seen.check[0]), ["limits"]);
     assert.equal(checkHeaders()[0]["quorate-refund-if-late"], expected);
   }
@@ -277,17 +285,17 @@ test("by default the middleware sends a plain check, and leaves its refund to th
 
 test("the middleware repeats only a check that was not charged, and gives the repeat an ID", async (context) => {
   const seen = gateway(context, { check: [failure("unavailable", true), failure("unavailable"), GRANT] });
-  const options = { client: new Client({ timeoutMs: 20_000 }), refundIfLate: undefined };
+  const options = { client: new Client({ timeoutMs: 20_000 }) };
   assert.deepEqual([await visit(options), (await visit(options)).allowed], [503, true]);
   assert.deepEqual([seen.check.map((body) => "request_id" in body), seen.refund.length], [[false, false, true], 0]);
 });
 
 test("a check that has lost its ID is not repeated, and an impossible refund is logged", async (context) => {
   const warn = context.mock.method(console, "warn", () => {});
-  const seen = gateway(context, { check: [failure("full"), failure("unavailable", true)] });
-  assert.equal(await visit({ client: new Client() }), 503);
-  const warnings = warn.mock.calls.map((call) => call.arguments[0].match(/its refund failed|got no decision/)?.[0]).sort();
-  assert.deepEqual([seen.check.length, seen.refund.length, warnings], [2, 0, ["got no decision", "its refund failed"]]);
+  const seen = gateway(context, { policies: BILLED, check: [failure("full"), failure("unavailable", true)] });
+  assert.equal(await visit({ client: new Client(), policy: "billed", cost: 3 }), 503);
+  const warnings = warn.mock.calls.map((call) => call.arguments[0].match(/3 under the policy "billed" for the key "k", as its refund failed|got no decision/)?.[0]).sort();
+  assert.deepEqual([seen.check.length, seen.refund.length, warnings], [2, 0, ['3 under the policy "billed" for the key "k", as its refund failed', "got no decision"]]);
 });
 
 test("the middleware refuses options that contradict each other", () => {
@@ -295,6 +303,7 @@ test("the middleware refuses options that contradict each other", () => {
   for (const options of [{ limits: [] }, { limits: [{}] }, { limits, policy: "p" }, { limits, requestId: "r" }, { limits, requestTtlMs: 1 }]) {
     assert.throws(() => expressMiddleware({ client: new Client(), ...options }), TypeError);
   }
+  assert.throws(() => expressMiddleware({ client: new Client(), limits, refundIfLate: true }), /no option refundIfLate; remove it/);
 });
 
 test("Retry-After is seconds or an HTTP date", () => {
@@ -306,11 +315,8 @@ test("Retry-After is seconds or an HTTP date", () => {
   for (const bad of [null, undefined, "", "-1", "1e3", "soon 5", "9".repeat(400)]) assert.equal(parse(bad), undefined);
 });
 
-test("a block refuses a missing duration, and warns of text", async (context) => {
-  const warn = context.mock.method(console, "warn", () => {});
-  gateway(context, { block: (body) => ({ blocked_for_ms: body.duration_ms }) });
-  for (const bad of [null, undefined, "", "soon", true]) await assert.rejects(new Client().block("p", "k", bad), /parseRetryAfter/);
-  assert.deepEqual([await new Client().block("p", "k", "30000"), warn.mock.callCount()], [30_000, 1]);
+test("a block refuses a duration that is no number", async () => {
+  for (const bad of [null, undefined, "", "soon", "30000", true]) await assert.rejects(new Client().block("p", "k", bad), /parseRetryAfter/);
 });
 
 test("a floor has the units that the gateway reads", () => {

@@ -11,7 +11,6 @@ const { serve } = require("./cluster.js");
 const GRANT = { allowed: true, degraded: false, decided_by: "cluster", limits: [] };
 const reply = (status, body) => (response) => response.writeHead(status).end(JSON.stringify(body));
 const proxy = (status) => reply(status, "no server is available");
-const NO_PERMITS = reply(409, { code: "not_applicable", detail: "no concurrency limit", may_have_charged: false });
 const UNAVAILABLE = reply(503, { code: "unavailable", detail: "no leader", may_have_charged: true });
 
 /** Gives up a grant behind a proxy, whose `routes` replace a working gateway's. Returns the IDs that were refunded. */
@@ -21,7 +20,8 @@ async function refundedBehind(context, routes, isReplay = false) {
   const url = await serve(context, async (request, response) => {
     const route = request.url.replace("/v1/", "");
     const body = await json(request);
-    if (route === "permits/take") return NO_PERMITS(response);
+    // Middleware first peeks to learn its policy.
+    if (route === "peek" && !seen.has("check")) return reply(200, GRANT)(response);
     seen.add(route);
     if (routes[route]) return routes[route](response, seen);
     if (route === "refund") refunded.push(body.check.request_id);
@@ -29,9 +29,9 @@ async function refundedBehind(context, routes, isReplay = false) {
     return reply(200, { ...GRANT, changed: 1 })(response);
   });
   const client = new Client({ url, batch: false, timeoutMs: 4000 });
-  const { decision } = await requestLimiter({ client, policy: "p", key: () => "k", requestId: () => "order", requestTtlMs: 10_000 })({});
+  const { decision } = await requestLimiter({ client, policy: "p", key: () => "k", requestId: () => "order", requestTtlMs: 10_000 })({ method: "GET" });
   await client[ABANDON](decision);
-  return refunded;
+  return refunded.map((id) => (id === decision.requestId ? "order" : id));
 }
 
 describe("a give-up that keeps failing", { concurrency: true }, () => {

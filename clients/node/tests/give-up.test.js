@@ -4,17 +4,23 @@
 const assert = require("node:assert/strict");
 const { createHash } = require("node:crypto");
 const { json } = require("node:stream/consumers");
-const { test } = require("node:test");
+const { before, test } = require("node:test");
 const { Client, requestLimiter } = require("..");
+const { orderId } = require("../lib/order-id.js");
 const { serve, until } = require("./cluster.js");
 
 const GRANT = { allowed: true, degraded: false, decided_by: "cluster", limits: [] };
 const DENIAL = { ...GRANT, allowed: false, status: 429, retry_after_ms: 1 };
 const NO_ROUTE = { proxyStatus: 404 };
+const REQUEST = { method: "GET" };
 const NEVER = new Promise(() => {});
 const failure = (code, mayHaveCharged = false) => ({ code, detail: code, may_have_charged: mayHaveCharged });
 const successor = (id) => `after:${createHash("sha256").update(id).digest("hex")}`;
-const admit = (client, options) => requestLimiter({ client, policy: "p", key: () => "k", requestId: () => "r", ...options })({});
+const admit = (client, options) => requestLimiter({ client, policy: "p", key: () => "k", requestId: () => "r", ...options })(REQUEST);
+const bound = async (id) => (await orderId(REQUEST, id)).requestId;
+/** The ID that `admit` sends by default. */
+let order;
+before(async () => (order = await bound("r")));
 
 /**
  * Starts a gateway that answers each request by the function or the list for its route, and returns a client of it.
@@ -25,8 +31,9 @@ async function start(context, routes, options) {
   const seen = { check: [], peek: [], reserve: [], refund: [], batch: [], "give-up": [] };
   const url = await serve(context, async (request, response) => {
     const route = request.url.replace("/v1/", "");
-    if (route === "permits/take") return response.writeHead(409).end(JSON.stringify(failure("not_applicable")));
     const call = { ...request.headers, socket: request.socket, body: await json(request).catch(() => undefined) };
+    // Middleware first peeks at a cost of 0, to learn its policy.
+    if (route === "peek" && call.body.limits?.[0].cost === 0) return response.end(JSON.stringify(GRANT));
     const index = seen[route].push(call) - 1;
     const { replayed, isFiltered, proxyStatus = 200, ...body } = await (Array.isArray(routes[route]) ? routes[route][index] : routes[route](call));
     if (call["quorate-attempt"] && !isFiltered && !body.code) response.setHeader("quorate-attempt", call["quorate-attempt"]);
@@ -39,7 +46,7 @@ async function start(context, routes, options) {
 async function abandonedCheck(client, seen) {
   const stop = new AbortController();
   const sent = seen.check.length;
-  const check = client.check("p", "k", { requestId: "r", refundIfLate: true, signal: stop.signal });
+  const check = client.check("p", "k", { requestId: order, refundIfLate: true, signal: stop.signal });
   await until(() => seen.check.length > sent);
   stop.abort();
   await assert.rejects(check, { name: "AbortError" });
@@ -55,7 +62,7 @@ test("each call that may move on or give up has a number of its own, and shares 
   const { client, seen } = await start(context, { check: () => GRANT, reserve: () => GRANT });
   const requestId = "r";
   for (const [route, superseded, call] of [
-    ["check", "refunded, lapsed", () => admit(client, { refundIfLate: false })],
+    ["check", "refunded, lapsed", () => admit(client)],
     ["check", "refunded", () => client.check("p", "k", { requestId, chargeIfRefunded: true })],
     ["check", undefined, () => client.check("p", "k", { requestId, refundIfLate: true })],
     ["check", "denied", () => client.acquire("p", "k", { requestId })],
@@ -78,7 +85,7 @@ test("resends and successors share a number, and the last ID is given up", async
   assert.equal((await admit(client, { requestTtlMs: 60_000 })).status, 429);
   await until(() => seen["give-up"].length === 2);
   const attempt = seen.check[0]["quorate-attempt"];
-  assert.deepEqual(seen.check.map((one) => [one.body.request_id, one["quorate-attempt"]]), ["r", "r", successor("r")].map((id) => [id, attempt]));
+  assert.deepEqual(seen.check.map((one) => [one.body.request_id, one["quorate-attempt"]]), [order, order, successor(order)].map((id) => [id, attempt]));
   assert.deepEqual(seen["give-up"][1].body, { attempt, check: seen.check[2].body });
 });
 
@@ -99,20 +106,19 @@ test("a denial whose rollback is unfinished is repeated by a wait, and given up 
 });
 
 test("a call gives up only if it may hold a grant that it does not serve", async (context) => {
-  for (const [answer, settings, options, giveUps] of [
-    [failure("internal", true), {}, {}, 1],
-    [failure("internal"), { proxyRetries: true }, {}, 1],
-    [failure("internal"), {}, {}, 0],
-    [failure("unknown_policy"), { proxyRetries: true }, {}, 0],
-    [failure("internal", true), {}, { refundIfLate: false }, 0],
-    [{ ...GRANT, degraded: true, decided_by: "fail_open" }, {}, {}, 0],
-    [DENIAL, {}, {}, 0],
+  for (const [answer, settings, giveUps] of [
+    [failure("internal", true), {}, 1],
+    [failure("internal"), { proxyRetries: true }, 1],
+    [failure("internal"), {}, 0],
+    [failure("unknown_policy"), { proxyRetries: true }, 0],
+    [{ ...GRANT, degraded: true, decided_by: "fail_open" }, {}, 0],
+    [DENIAL, {}, 0],
   ]) {
     const { client, seen } = await start(context, { check: [answer], peek: [GRANT], "give-up": [{ changed: 1 }] }, { ...settings, maxConnections: 1 });
-    await admit(client, options).catch(() => {});
+    await admit(client).catch(() => {});
     // It queues behind any give-up.
     await client.peek("p", "k");
-    assert.equal(seen["give-up"].length, giveUps, JSON.stringify([answer, settings, options]));
+    assert.equal(seen["give-up"].length, giveUps, JSON.stringify([answer, settings]));
   }
 });
 
@@ -129,7 +135,7 @@ test("without give-ups, a late grant is refunded before a repeat, unless it is a
     const check = () => (seen.check.length === 1 ? late : { ...GRANT, used: seen.refund.length });
     const { client, seen } = await start(context, { check, refund: [{ changed: 1 }], "give-up": () => refusal });
     await abandonedCheck(client, seen);
-    await assert.rejects(client.check("p", "k", { requestId: "r", refundIfLate: true, timeoutMs: 10 }), /still being refunded/);
+    await assert.rejects(client.check("p", "k", { requestId: order, refundIfLate: true, timeoutMs: 10 }), /still being refunded/);
     const repeat = admit(client);
     late.resolve({ ...GRANT, replayed, isFiltered: true });
     assert.equal((await repeat).decision.used, replayed ? 0 : 1);
@@ -151,31 +157,32 @@ test("once a number has taken effect, a canceled check closes its connection, an
   const { client, seen } = await start(context, { check: [GRANT, NEVER, GRANT], "give-up": [slow] });
   await admit(client, { requestId: () => "earlier" });
   await abandonedCheck(client, seen);
-  await client.check("p", "k", { requestId: "r", refundIfLate: true });
+  await client.check("p", "k", { requestId: order, refundIfLate: true });
   await until(() => seen.check[1].socket.destroyed && seen["give-up"].length === 1);
   slow.resolve({ changed: 0 });
 });
 
 test("middleware keeps a request open beyond its timeout only behind a proxy that is known to drop numbers", async (context) => {
   const late = deferred();
-  const check = (call) => ({ early: NEVER, answered: { ...GRANT, isFiltered: true }, late })[call.body.request_id];
+  const [earlyId, answeredId, lateId] = await Promise.all(["early", "answered", "late"].map(bound));
+  const check = (call) => ({ [earlyId]: NEVER, [answeredId]: { ...GRANT, isFiltered: true }, [lateId]: late })[call.body.request_id];
   const { client, seen } = await start(context, { check, refund: [{ changed: 1 }], "give-up": () => NO_ROUTE });
   const leave = async (requestId) => {
     const stop = new AbortController();
     const leaving = { check: (policy, key, options) => client.check(policy, key, { ...options, signal: stop.signal }) };
     const request = admit(leaving, { requestId: () => requestId });
-    await until(() => seen.check.at(-1)?.body.request_id === requestId);
+    await until(async () => seen.check.at(-1)?.body.request_id === (await bound(requestId)));
     stop.abort();
     await assert.rejects(request, { name: "AbortError" });
   };
   await leave("early");
   // A request that stayed open would hold its repeat back.
-  await assert.rejects(client.check("p", "k", { requestId: "early", timeoutMs: 10 }), /gave no answer/);
+  await assert.rejects(client.check("p", "k", { requestId: earlyId, timeoutMs: 10 }), /gave no answer/);
   await admit(client, { requestId: () => "answered" });
   await leave("late");
   late.resolve({ ...GRANT, isFiltered: true });
   await until(() => seen.refund.length === 1);
-  assert.equal(seen.refund[0].body.check.request_id, "late");
+  assert.equal(seen.refund[0].body.check.request_id, lateId);
 });
 
 test("an open breaker refuses a repeat at once, and neither sends it nor gives it up", async (context) => {
@@ -184,7 +191,7 @@ test("an open breaker refuses a repeat at once, and neither sends it nor gives i
   const { client, seen } = await start(context, { check: answer(GRANT), peek: answer(GRANT), "give-up": answer({ changed: 1 }) }, { timeoutMs: 300 });
   assert.equal((await admit(client)).status, 503);
   for (const retry of [false, true]) {
-    const { cause } = await client.check("p", "k", { requestId: "r", retry, refundIfLate: true, onUnavailable: "deny" });
+    const { cause } = await client.check("p", "k", { requestId: order, retry, refundIfLate: true, onUnavailable: "deny" });
     assert.match(cause.message, /fail fast/);
   }
   recovered.resolve();

@@ -39,7 +39,7 @@ const ids = (length) => Array.from({ length }, (_, id) => `order-${id}`);
 /** Returns an instance's middleware, as a function of the request ID. */
 function instance(client, limits) {
   const rules = limits.map(([policy, key]) => ({ policy, key: () => key }));
-  return requestLimiter({ client, limits: rules, requestId: (id) => id });
+  return requestLimiter({ client, limits: rules, requestId: (id) => ({ id, bodyDigest: "" }) });
 }
 
 /**

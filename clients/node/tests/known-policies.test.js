@@ -31,7 +31,6 @@ async function gateway(context) {
   state.url = await serve(context, async (request, response) => {
     const body = await json(request).catch(() => ({}));
     const route = request.url.replace("/v1/", "");
-    if (route === "permits/take") return response.writeHead(409).end(JSON.stringify(failure("not_applicable")));
     if (route !== "peek") state.seen.push({ route, body, headers: request.headers });
     if (route === "refund") return response.end('{"changed":1}');
     if (state.mode === "silent") return;
@@ -69,7 +68,7 @@ test("middleware passes no header on, and asks for no refund of a request that a
   const state = await gateway(context);
   const limit = requestLimiter({ client: new Client({ url: state.url, timeoutMs: 20_000 }), policy: "open", key: () => "k" });
   assert.deepEqual([(await limit({})).headers, (await limit({})).headers], [{}, {}]);
-  assert.deepEqual(state.seen.map((one) => one.headers["quorate-refund-if-late"]), ["true", undefined]);
+  assert.deepEqual(state.seen.map((one) => one.headers["quorate-refund-if-late"]), [undefined, undefined]);
 });
 
 test("workers share a private file for each list of URLs, and write it only on a change", async (context) => {

@@ -75,7 +75,7 @@ test("the examples compile with the settings of tsc --init", async (context) => 
       const step = (name, result) => async () => steps.push(name) && result;
       const client = { checkAll: step("checkAll", { allowed }), check: step("check", { remaining }), refund: step("refund"), block: step("block") };
       const response = { set: () => response, sendStatus: (status) => steps.unshift(status) };
-      await signIn(client, step("verify", isRight))({ body: { email: "kim" }, ip: "192.0.2.7" }, response);
+      await signIn(client, step("verify", isRight))({ body: { email: "kim" }, socket: { remoteAddress: "192.0.2.7" } }, response);
       return steps;
     };
     assert.deepEqual(await attempt(false, true), [429, "checkAll"]);

@@ -79,9 +79,8 @@ for (const [framework, start] of FRAMEWORKS) {
   });
 }
 
-test("text that is no address has no key, unless the application has made it the request's address", () => {
+test("text that is no address has no key", () => {
   for (const { address, key } of ADDRESSES) assert.equal(addressKey(address), key ?? undefined, address);
-  assert.equal(addressKey({ ip: "pseudonym", ips: ["192.0.2.7"], socket: { remoteAddress: "10.0.0.1" } }), "pseudonym");
 });
 
 test("a request waits for its turn in a leaky bucket", async (context) => {

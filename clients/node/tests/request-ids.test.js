@@ -1,40 +1,141 @@
-// The IDs that middleware sends for those that a customer supplies.
+// How middleware binds a customer's ID to the request.
 "use strict";
 
 const assert = require("node:assert/strict");
 const { createHash } = require("node:crypto");
+const { text } = require("node:stream/consumers");
 const { test } = require("node:test");
-const { requestLimiter } = require("..");
-const VECTORS = require("../../../tests/vectors/request-ids.json");
+const multipart = require("@fastify/multipart");
+const express = require("express");
+const express4 = require("express4");
+const Fastify = require("fastify");
+const multer = require("multer");
+const { expressMiddleware, fastifyHook, requestLimiter } = require("..");
+const { serve } = require("./cluster.js");
 
-const SEED = Number(process.env.QUORATE_SEED ?? 1);
-const PIECES = ["a", "é", "\ufffd", "\\ud800", "\ud800", "\ud83d", "\ude00", "\udfff", "after:", "sha256:", "0".repeat(64), "x".repeat(250)];
+let checks = 0;
+const client = { check: async (_policy, _key, { requestId }) => ({ allowed: ++checks > 0, headers: { "x-sent": requestId ?? "none" } }) };
+const options = { client, policy: "p", key: () => "k", requestId: (request) => request.headers.order };
+const end = (_, response) => response.end();
+const json = (value) => new Blob([JSON.stringify(value)], { type: "application/json" });
 
-const client = { check: async (_policy, _key, { requestId }) => ({ allowed: true, headers: {}, requestId }) };
-const limit = requestLimiter({ client, policy: "p", key: () => "k", requestId: (id) => id });
-const sent = async (id) => (await limit(id)).decision.requestId;
-const successor = (id) => `after:${createHash("sha256").update(id).digest("hex")}`;
+function form(content, topic = "a", name = "a.txt") {
+  const body = new FormData();
+  body.append("topic", topic);
+  body.append("file", new Blob([content]), name);
+  return body;
+}
 
-test("middleware sends the IDs of the shared vectors", async () => {
-  for (const vector of VECTORS.well_formed) assert.equal(await sent(vector.supplied), vector.sent);
-  for (const vector of VECTORS.ill_formed) assert.equal(await sent(String.fromCharCode(...vector.supplied_utf16)), vector.sent);
+const post = (url, body, others) => fetch(url, { method: "POST", body, headers: { order: "1" }, duplex: "half", ...others });
+
+async function sent(...args) {
+  const response = await post(...args);
+  assert.equal(response.status, 200, await response.text());
+  return response.headers.get("x-sent");
+}
+
+/** Asserts that a repeat of each body has its ID, and that no two share one. */
+async function assertDistinct(send, bodies) {
+  const ids = [];
+  for (const body of bodies) {
+    ids.push(await send(body));
+    assert.match(ids.at(-1), /^order:[0-9a-f]{64}$/);
+    assert.equal(await send(body), ids.at(-1));
+  }
+  assert.equal(new Set(ids).size, bodies.length);
+}
+
+/** Asserts that a request is refused without a check. */
+async function assertRefused(status, ...args) {
+  const before = checks;
+  const response = await post(...args);
+  assert.deepEqual([response.status, checks], [status, before]);
+  assert.match(await response.text(), /bodyDigest/);
+}
+
+function listen(context, app) {
+  context.after(() => app.close());
+  return app.listen({ host: "127.0.0.1", port: 0 });
+}
+
+const FORMS = [form("one"), form("two"), form("one", "b"), form("one", "a", "b.txt")];
+const PARSED = [undefined, ...[{}, [], { a: 1 }, { a: "1" }, { a: [1] }, { b: 1 }, { a: null }, { a: "\ud800" }, { a: "\ud801" }].map(json), "text", "other"];
+
+for (const [name, framework] of [["Express 4", express4], ["Express 5", express]]) {
+  const start = (context, ...earlier) => serve(context, framework().set("env", "test").use([...earlier, expressMiddleware(options), end]));
+
+  test(`${name}: the ID covers the method, the mounted target and the supplied ID`, async (context) => {
+    const url = await serve(context, framework().use(["/v1", "/v2"], expressMiddleware(options), end));
+    const requests = [["/v1/a"], ["/v2/a"], ["/v1/b"], ["/v1/a?x"], ["/v1/a", { method: "PUT" }], ["/v1/a", { headers: { order: "2" } }]];
+    await assertDistinct(([target, others]) => sent(url + target, undefined, others), requests);
+    assert.equal(await sent(`${url}/v1`, "unread", { headers: {} }), "none");
+  });
+
+  test(`${name}: the ID covers parsed and raw bodies`, async (context) => {
+    const url = await start(context, framework.json(), framework.text(), framework.raw({ type: ["application/x-bytes", "multipart/*"] }));
+    const bytes = [[0xfe], [0xff]].map((content) => new Blob([new Uint8Array(content)], { type: "application/x-bytes" }));
+    await assertDistinct((body) => sent(url, body), [...PARSED, ...bytes, ...FORMS]);
+  });
+
+  test(`${name}: the ID covers multer's files, in memory and on disk`, async (context) => {
+    const disk = multer({ dest: process.env.XDG_CACHE_HOME });
+    for (const parser of [multer().single("file"), multer().fields([{ name: "file" }]), disk.array("file")]) {
+      const url = await start(context, framework.json(), parser);
+      await assertDistinct((body) => sent(url, body), FORMS);
+    }
+  });
+
+  test(`${name}: a body that the limiter cannot see is refused uncharged`, async (context) => {
+    await assertRefused(500, await start(context), json({}));
+    await assertRefused(500, await start(context), new Blob(["chunked"]).stream());
+    await assertRefused(415, await start(context, framework.json()), "text");
+    await assertRefused(500, await start(context, framework.json(), (request, _, next) => text(request).then(() => next())), "text");
+    const storage = { _handleFile: (_, file, done) => text(file.stream).then(() => done(null, { location: "elsewhere" })), _removeFile: assert.fail };
+    await assertRefused(500, await start(context, multer({ storage }).single("file")), form("one"));
+  });
+}
+
+test("Fastify: the ID covers parsed bodies and attached files", async (context) => {
+  for (const attachFieldsToBody of [true, "keyValues"]) {
+    const app = Fastify({ forceCloseConnections: true });
+    await app.register(multipart, { attachFieldsToBody });
+    const url = await listen(context, app.post("/", { preHandler: fastifyHook(options) }, async () => ""));
+    // With "keyValues", the handler does not see a file's name.
+    await assertDistinct((body) => sent(url, body), [...PARSED, ...(attachFieldsToBody === true ? FORMS : FORMS.slice(0, -1))]);
+  }
 });
 
-test("different supplied IDs never meet in a chain of successors", async () => {
-  let state = SEED;
-  const below = (bound) => (state = (state * 48_271) % 2_147_483_647) % bound;
-  const owners = new Map();
-  async function chainOf(supplied) {
-    const chain = [await sent(supplied)];
-    while (chain.length <= 64) chain.push(successor(chain.at(-1)));
-    for (const id of chain) {
-      assert.equal(owners.get(id) ?? supplied, supplied, `QUORATE_SEED=${SEED}`);
-      owners.set(id, supplied);
-    }
-    return chain;
-  }
-  for (let round = 0; round < 300; round++) {
-    const chain = await chainOf(Array.from({ length: 1 + below(3) }, () => PIECES[below(PIECES.length)]).join(""));
-    for (const derived of round < 10 ? chain : [chain[0], chain[1 + below(64)]]) await chainOf((await chainOf(derived))[0]);
-  }
+test("Fastify: a body that is still a stream is refused uncharged", async (context) => {
+  const app = Fastify({ forceCloseConnections: true });
+  await app.register(multipart);
+  app.post("/early", { onRequest: fastifyHook(options) }, assert.fail).post("/stream", { preHandler: fastifyHook(options) }, assert.fail);
+  const url = await listen(context, app);
+  await assertRefused(500, `${url}/early`, json({ a: 1 }));
+  await assertRefused(500, `${url}/stream`, form("one"));
+});
+
+test("the application's digest stands for a body that stays a stream", async (context) => {
+  const requestId = (request) => ({ id: request.headers.order, bodyDigest: request.headers.digest });
+  const echo = async (request, response) => response.end(`${await text(request)} ${response.locals.quorate.requestId}`);
+  const url = await serve(context, express().set("env", "test").use(expressMiddleware({ ...options, requestId }), echo));
+  await assertDistinct((digest) => sent(url, "body", { headers: { order: "1", digest } }), ["a", "b"]);
+  const response = await post(url, "body", { headers: { order: "1", digest: "a" } });
+  assert.equal(await response.text(), `body ${response.headers.get("x-sent")}`);
+  await assertRefused(500, url, "body");
+});
+
+test("a Request of fetch is read from a copy, up to a bound", async () => {
+  const limit = requestLimiter({ ...options, requestId: () => "1" });
+  const request = (body) => new Request("http://localhost/a?b", { method: "POST", body });
+  const idOf = async (body) => (await limit(request(body))).decision.requestId;
+  await assertDistinct(idOf, [...PARSED, ...FORMS]);
+  const prefixed = ["POST", "/a?b", "1", "body"].map((part) => `${"\0".repeat(7)}${String.fromCharCode(part.length)}${part}`);
+  assert.equal(await idOf("body"), `order:${createHash("sha256").update(prefixed.join("")).digest("hex")}`);
+
+  const whole = request("body");
+  assert.equal(await (await limit(whole, async () => new Response(await whole.text()))).text(), "body");
+  const before = checks;
+  await assert.rejects(limit(whole), /already read it/);
+  await assert.rejects(limit({ order: "no request" }), /no HTTP request/);
+  assert.deepEqual([(await limit(request("x".repeat(3 << 20)))).status, checks], [413, before]);
 });

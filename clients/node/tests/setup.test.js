@@ -5,8 +5,7 @@ const assert = require("node:assert/strict");
 const { test } = require("node:test");
 const { setImmediate: nextTurn } = require("node:timers/promises");
 const express = require("express");
-const Fastify = require("fastify");
-const { expressMiddleware, fastifyHook, requestLimiter } = require("..");
+const { expressMiddleware } = require("..");
 const { warn } = require("../lib/warn.js");
 const { serve } = require("./cluster.js");
 const { captureWarnings } = require("./warnings.js");
@@ -49,7 +48,7 @@ test("a key that appears after the check is reported, also behind many anonymous
   const byPolicy = { policy: (request) => request.user && "per-user", key: (request) => request.user };
   for (const options of [{ limits: [PER_USER, { policy: "per-address" }] }, PER_USER, byPolicy]) {
     const warnings = freshLog(context);
-    const app = express().use(expressMiddleware({ client: granting(), ...options })).use("/v1", express.Router().use(authenticate));
+    const app = express().use(expressMiddleware({ client: granting(), trustedProxies: [], ...options })).use("/v1", express.Router().use(authenticate));
     const url = `${await serve(context, app)}/v1/items`;
     for (let count = 0; count < 10; count++) await visit(url);
     assert.deepEqual(warnings, []);
@@ -91,44 +90,12 @@ test("a limit that never finds its key is reported at the tenth token, unless it
   }
 });
 
-test("a missing address is reported, unless the caller has hung up", async (context) => {
+test("a guard warns if it stands after authentication", async (context) => {
   const warnings = freshLog(context);
-  const limit = requestLimiter({ client: granting(), policy: "p" });
-  assert.deepEqual([(await limit({ socket: { destroyed: true } })).status, warnings], [400, []]);
-  await limit({ socket: { destroyed: false } });
-  assert.match(warnings.join(), /Unix socket/);
+  const signIn = (request, _, next) => (request.auth = "ann") && next();
+  const url = await serve(context, express().use(signIn, expressMiddleware({ client: granting(), policy: "p", ifUnchecked: true, trustedProxies: [] })));
+  await visit(url, { headers: { cookie: "id=ann" } });
+  assert.deepEqual(warnings, []);
+  await visit(url, { headers: { authorization: "ann" } });
+  assert.match(warnings.join(), /put it before your authentication/);
 });
-
-const PROXIED = {
-  Express: (context, trusted) =>
-    serve(context, express().set("trust proxy", trusted).use(expressMiddleware({ client: granting(), policy: "p" }), authenticate)),
-  Fastify(context, trustProxy) {
-    const app = Fastify({ trustProxy, forceCloseConnections: true }).addHook("onRequest", fastifyHook({ client: granting(), policy: "p" }));
-    context.after(() => app.close());
-    return app.listen({ host: "127.0.0.1", port: 0 });
-  },
-};
-
-for (const [name, start] of Object.entries(PROXIED)) {
-  test(`${name}: an unlisted proxy and trust in everyone are reported`, async (context) => {
-    const cases = [
-      [false, "192.0.2.7", ["not a trusted proxy"]],
-      ["10.0.0.0/8", "192.0.2.7", ["not a trusted proxy"]],
-      ["10.0.0.0/8", undefined, []],
-      [true, "192.0.2.7", ["has replaced the peer"]],
-      ["127.0.0.1", "198.51.100.1, 192.0.2.7", []],
-      ["127.0.0.1", "127.0.0.1", []],
-      ["127.0.0.1", "192.0.2.7, 10.1.1.1", ["not a trusted proxy"]],
-      ["127.0.0.1", "192.0.2.7, 100.127.1.1", ["not a trusted proxy"]],
-      ["127.0.0.1", "192.0.2.7, 100.128.1.1", []],
-      ["127.0.0.1", "10.1.1.1", []],
-      ["127.0.0.1, 10.0.0.0/8", "192.0.2.7, 10.1.1.1", []],
-      [(_, hop) => hop < 2, "198.51.100.1, 192.0.2.7", []],
-    ];
-    for (const [trusted, forwarded, expected] of cases) {
-      const warnings = freshLog(context);
-      await visit(await start(context, trusted), { headers: forwarded ? { "x-forwarded-for": forwarded } : {} });
-      assert.deepEqual(warnings.map((line) => line.match(/not a trusted proxy|has replaced the peer/)?.[0]), expected, `${trusted} ${forwarded}`);
-    }
-  });
-}

@@ -9,7 +9,6 @@ import { Client, addressKey, expressMiddleware } from "quorate";
 /** @type {Limit[]} */
 const LIMITS = [
   { policy: "per-user", key: (request) => request.user?.id, skip: (request) => !request.user },
-  { policy: "per-address" },
   { policy: "global", key: () => "everyone" },
 ];
 /** @type {Limit} */
@@ -34,7 +33,7 @@ export function createApp(onDecision) {
   const exposedHeaders = ["Retry-After", "X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset"];
   app.use(cors({ origin: ["https://app.example.com"], exposedHeaders }));
   app.get("/health", (_, response) => response.send("ok"));
-  // Charges the address for a request that reaches no other limiter, such as one with a wrong token.
+  // Guards authentication and every route. Its limit joins the check of the next limiter.
   app.use(expressMiddleware({ client, policy: "per-address", ifUnchecked: true }));
   app.get("/items", optional, limit(), (_, response) => response.json([]));
   app.get("/search", optional, limit(SEARCH), (_, response) => response.json([]));

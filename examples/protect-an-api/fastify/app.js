@@ -4,16 +4,13 @@ import { Client, addressKey, fastifyHook } from "quorate";
 
 /** @typedef {import("fastify").FastifyRequest} Request */
 
+/** @param {Request} request It is matched by its route, however the caller spells the path. */
+const isSearch = (request) => request.routeOptions.url === "/search";
 /** @type {import("quorate").MiddlewareLimit<Request>[]} */
 const LIMITS = [
   { policy: "per-user", key: (request) => request.user?.id, skip: (request) => !request.user },
-  { policy: "per-address" },
   { policy: "global", key: () => "everyone" },
-  {
-    policy: "search",
-    key: (request) => request.user?.id ?? addressKey(request),
-    skip: (request) => request.routeOptions.url !== "/search", // the route, however the caller spells it
-  },
+  { policy: "search", key: (request) => request.user?.id ?? addressKey(request), skip: (request) => !isSearch(request) },
 ];
 /** @param {Request} request */
 const isProbe = (request) => ["/health", "/metrics"].includes(request.routeOptions.url ?? "");
@@ -21,11 +18,12 @@ const isProbe = (request) => ["/health", "/metrics"].includes(request.routeOptio
 /** @param {import("quorate").ClientOptions["onDecision"]} [onDecision] */
 export async function createApp(onDecision) {
   const client = new Client({ url: process.env.QUORATE_URL, onDecision });
-  const app = Fastify({ trustProxy: process.env.TRUSTED_PROXIES ?? "10.0.0.0/8" });
+  const trustedProxies = process.env.TRUSTED_PROXIES ?? "10.0.0.0/8";
+  const app = Fastify();
   const exposedHeaders = ["Retry-After", "X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset"];
   await app.register(cors, { origin: ["https://app.example.com"], exposedHeaders });
-  // Charges the address for a request that reaches no other limiter, such as one with a wrong token.
-  app.addHook("onRequest", fastifyHook({ client, policy: "per-address", ifUnchecked: true, skip: isProbe }));
+  // Guards authentication and every route. Its limit joins the check of the next limiter.
+  app.addHook("onRequest", fastifyHook({ client, policy: "per-address", ifUnchecked: true, trustedProxies, skip: isProbe }));
   app.get("/health", async () => "ok");
 
   await app.register(async (api) => {

@@ -8,7 +8,6 @@ type UserRequest = Request & { user?: { id: number } };
 
 const LIMITS: MiddlewareLimit<UserRequest>[] = [
   { policy: "per-user", key: (request) => request.user?.id, skip: (request) => !request.user },
-  { policy: "per-address" },
   { policy: "global", key: () => "everyone" },
 ];
 const SEARCH: MiddlewareLimit<UserRequest> = { policy: "search", key: (request) => request.user?.id ?? addressKey(request) };
@@ -46,7 +45,7 @@ export async function createApp(onDecision?: ClientOptions["onDecision"]): Promi
   app.set("trust proxy", (process.env.TRUSTED_PROXIES ?? "10.0.0.0/8") || false);
   const exposedHeaders = ["Retry-After", "X-RateLimit-Limit", "X-RateLimit-Remaining", "X-RateLimit-Reset"];
   app.enableCors({ origin: ["https://app.example.com"], exposedHeaders });
-  // Charges the address for a request that reaches no other limiter, such as one with a wrong token.
+  // Guards authentication and every route. Its limit joins the check of the next limiter.
   const skip = (request: Request) => /^\/(health|metrics)\/?$/i.test(request.path);
   app.use(expressMiddleware({ client, policy: "per-address", ifUnchecked: true, skip }));
   return app;

@@ -3,17 +3,12 @@ import { NestFactory } from "@nestjs/core";
 import type { Request } from "express";
 import { Client, nestGuard } from "quorate";
 import { customerOf } from "./customers.js";
-import { once, orderId } from "./orders.js";
+import { drain, idempotencyKey, once } from "./orders.js";
 import { makeReport } from "./reports.js";
 
 export const client = new Client({ url: process.env.QUORATE_URL });
-export const bill = nestGuard<Request>({
-  client,
-  key: customerOf,
-  limits: [{ policy: "monthly" }, { policy: "burst" }, { policy: "service", key: () => "everyone" }],
-  requestId: orderId,
-  refundOn: (status) => status >= 400,
-});
+const limits = [{ policy: "monthly" }, { policy: "burst" }, { policy: "service", key: () => "everyone" }];
+export const bill = nestGuard({ client, limits, key: customerOf, requestId: idempotencyKey, refundOn: (status) => status >= 400 });
 
 @Controller()
 export class ReportsController {
@@ -21,11 +16,15 @@ export class ReportsController {
   create(@Req() request: Request) {
     const topic = request.body?.topic;
     if (typeof topic !== "string") throw new UnprocessableEntityException("Send a topic");
-    return once(customerOf(request), orderId(request), () => makeReport(topic));
+    return once(customerOf(request), request.res?.locals.quorate.requestId, () => makeReport(topic));
   }
 }
 
 @Module({ controllers: [ReportsController] })
 export class AppModule {}
 
-if (process.argv[1] === import.meta.filename) await (await NestFactory.create(AppModule)).listen(process.env.PORT ?? 3000, "127.0.0.1");
+if (process.argv[1] === import.meta.filename) {
+  const app = await NestFactory.create(AppModule);
+  await app.listen(process.env.PORT ?? 3000, "127.0.0.1");
+  process.once("SIGTERM", () => drain(() => app.close(), client));
+}

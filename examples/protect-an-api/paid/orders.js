@@ -1,23 +1,18 @@
-import { createHash } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+
+const GRACE_MS = 20_000;
 
 // These stand in for a table that all workers share, and for its row locks. Delete its rows after 10 minutes.
 const results = new Map();
 const running = new Set();
 
-/**
- * Returns a request ID that covers all that the route reads. Call it after the body has been parsed.
- * @param {{ method: string, originalUrl: string, headers: Record<string, unknown>, body?: unknown }} request
- */
-export function orderId({ method, originalUrl, headers, body }) {
-  const key = headers["idempotency-key"];
-  if (!key) return undefined;
-  return JSON.stringify([method, originalUrl, key, createHash("sha256").update(JSON.stringify(body ?? null)).digest("hex")]);
-}
+/** @param {{ headers: import("node:http").IncomingHttpHeaders }} request */
+export const idempotencyKey = (request) => request.headers["idempotency-key"]?.toString();
 
 /**
  * Returns the order's stored result, or else does the work.
  * @param {string} customer
- * @param {string | undefined} order
+ * @param {string | undefined} order The ID that the limiter has bound to the request.
  * @param {() => Promise<unknown>} work
  */
 export async function once(customer, order, work) {
@@ -31,4 +26,15 @@ export async function once(customer, order, work) {
   } finally {
     running.delete(name);
   }
+}
+
+/**
+ * Lets running orders finish, refunds those that outlast the grace period, and exits.
+ * @param {() => Promise<unknown>} closeServer
+ * @param {{ close(): Promise<void> }} client
+ */
+export async function drain(closeServer, client) {
+  await Promise.race([closeServer(), sleep(GRACE_MS)]);
+  await client.close();
+  process.exit();
 }

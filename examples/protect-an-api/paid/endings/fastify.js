@@ -4,7 +4,7 @@ import { app, bill, client } from "../fastify.js";
 import { BARE, play } from "./gate.js";
 
 /**
- * @param {import("fastify").FastifyRequest & { quorate?: import("quorate").Decision }} request
+ * @param {import("fastify").FastifyRequest} request
  * @param {import("fastify").FastifyReply} reply
  */
 async function handle(request, reply) {

@@ -5,6 +5,7 @@ import { connect } from "node:net";
 import { createInterface } from "node:readline";
 import { Readable } from "node:stream";
 import { customerOf } from "../customers.js";
+import { idempotencyKey } from "../orders.js";
 
 /** @typedef {{ headers: import("node:http").IncomingHttpHeaders, ip?: string }} Request */
 
@@ -13,7 +14,7 @@ export const BARE = {
   policy: "monthly",
   key: (/** @type {Request} */ request) => customerOf(request),
   cost: (/** @type {Request} */ request) => Number(request.headers["x-cost"] ?? 1),
-  requestId: (/** @type {Request} */ request) => request.headers["idempotency-key"]?.toString(),
+  requestId: idempotencyKey,
 };
 
 /** @param {string} topic */
@@ -52,6 +53,8 @@ export async function play(topic, response, { client, decision, timeOut }) {
       if (!response.closed) await once(response, "close");
     } else if (step === "refund") {
       if (!decision.replayed) await client.refund(decision);
+    } else if (step === "keep") {
+      client.keepCharge(decision);
     } else if (step === "cancel") {
       AbortSignal.abort().throwIfAborted();
     } else if (step === "time out") {

@@ -1,0 +1,153 @@
+// Finds what stands for a request's body in its ID: the raw bytes, or the parsed body with the contents of its files.
+//
+// Invariant: a body of which any part cannot be seen is an error. It never counts as empty.
+"use strict";
+
+const { withStatus } = require("./error.js");
+const { headerOf } = require("./headers.js");
+const { sha256 } = require("./keys.js");
+const { builtin } = require("./policy-cache.js");
+
+/** The most that the limiter itself reads, which it does only from a `Request` of `fetch`. */
+const MAX_BUFFERED_BYTES = 2 * 1024 * 1024;
+const BOUNDARY = /^multipart\/.*;\s*boundary=(?:"([^"]+)"|([^\s;]+))/i;
+/** The types whose parsers can return an object without members. */
+const MAY_BE_EMPTY = /json|urlencoded/i;
+const REMEDY = "put the limiter after a parser that reads it, or make requestId return { id, bodyDigest }; nothing was charged";
+
+/** @type {(cause: string) => Error} */
+const unseen = (cause) => new Error(`cannot bind the request ID to the body, as ${cause}; ${REMEDY}`);
+
+/**
+ * @param {Uint8Array[]} parts
+ * @returns {Uint8Array<ArrayBuffer>}
+ */
+function joinBytes(parts) {
+  const bytes = new Uint8Array(parts.reduce((sum, part) => sum + part.length, 0));
+  let offset = 0;
+  for (const part of parts) {
+    bytes.set(part, offset);
+    offset += part.length;
+  }
+  return bytes;
+}
+
+/**
+ * A retry of a multipart body has a new boundary.
+ * @param {Uint8Array} bytes
+ * @param {string} type
+ * @returns {Uint8Array | string}
+ */
+function withoutBoundary(bytes, type) {
+  const [, quoted, boundary = quoted] = type.match(BOUNDARY) ?? [];
+  if (!boundary) return bytes;
+  // This encoding has a character for each byte. The list keeps the parts apart, so that moving a boundary changes the result.
+  return JSON.stringify(`\r\n${new TextDecoder("latin1").decode(bytes)}`.split(`\r\n--${boundary}`));
+}
+
+/**
+ * Reads a copy of the body, and leaves the body itself to the handler.
+ * @param {Request} request
+ * @returns {Promise<Uint8Array | undefined>} Undefined if it is too large.
+ */
+async function readCopy(request) {
+  if (request.bodyUsed) throw unseen("the application has already read it");
+  const reader = request.body && request.clone().body?.getReader();
+  const chunks = [];
+  let length = 0;
+  for (let read = await reader?.read(); read && !read.done; read = await reader?.read()) {
+    chunks.push(read.value);
+    length += read.value.length;
+    if (length <= MAX_BUFFERED_BYTES) continue;
+    // This settles only once the other copy is canceled too.
+    reader?.cancel().catch(() => {});
+    return undefined;
+  }
+  return joinBytes(chunks);
+}
+
+/**
+ * @param {any} file An upload of multer, or of a library with similar members.
+ * @returns {Promise<unknown[]>}
+ */
+async function describeUpload(file) {
+  const path = file.path || file.tempFilePath;
+  let content = file.buffer ?? file.data;
+  if (typeof path === "string") {
+    const hash = builtin("crypto").createHash("sha256");
+    for await (const chunk of builtin("fs").createReadStream(path)) hash.update(chunk);
+    content = hash.digest();
+  }
+  if (!(content instanceof Uint8Array)) throw unseen("an uploaded file is neither in memory nor on disk");
+  return [file.fieldname, file.originalname ?? file.name, file.mimetype, content];
+}
+
+/**
+ * Returns a text that differs for any two values that a handler can tell apart.
+ * @param {unknown} body
+ * @param {unknown[]} uploads
+ * @returns {Promise<string>}
+ */
+async function describe(body, uploads) {
+  /** @type {Uint8Array[]} */
+  const contents = [];
+  /** @type {(value: any) => unknown} */
+  const plain = (value) => {
+    if (value instanceof Uint8Array) return `bytes ${contents.push(value)}`;
+    if (typeof value === "function" || typeof value?.pipe === "function" || typeof value?.arrayBuffer === "function") throw unseen("a part of it is a stream");
+    if (typeof value !== "object" || value === null) return `${typeof value} ${value}`;
+    // A part of @fastify/multipart refers to the whole body, which no parsed JSON can.
+    if (value.fields && value.fields === body) {
+      const content = value._buf ?? value.value;
+      if (content === undefined) throw unseen("an uploaded file is not in memory");
+      return plain([value.filename, value.mimetype, content]);
+    }
+    if (typeof value.toJSON === "function") return plain(value.toJSON());
+    if (Symbol.iterator in value) return Array.from(value, plain);
+    return { members: Object.entries(value).map(([name, member]) => [name, plain(member)]) };
+  };
+  const text = JSON.stringify([plain(body), plain(uploads)]);
+  return `${text}${await Promise.all(contents.map((bytes) => sha256(/** @type {Uint8Array<ArrayBuffer>} */ (bytes))))}`;
+}
+
+/**
+ * @param {unknown} request
+ * @param {any} stream The request of `node:http` or `node:http2`.
+ * @returns {boolean}
+ */
+function hasBody(request, stream) {
+  const length = headerOf(request, "content-length");
+  if (length !== undefined) return Number(length) !== 0;
+  return headerOf(request, "transfer-encoding") !== undefined || stream.stream?.endAfterHeaders === false;
+}
+
+/**
+ * @param {any} request That of any framework.
+ * @returns {Promise<Uint8Array | string | undefined>} Undefined if the body is too large to read.
+ */
+async function bodyOf(request) {
+  if (typeof request?.method !== "string") throw unseen("the limiter's argument is no HTTP request");
+  const type = headerOf(request, "content-type") ?? "";
+  if (request[Symbol.toStringTag] === "Request") {
+    const bytes = await readCopy(request);
+    return bytes && withoutBoundary(bytes, type);
+  }
+  const stream = request.raw ?? request.req ?? request;
+  const { body } = request;
+  if (hasBody(request, stream) && typeof stream.pipe === "function" && !stream.readableDidRead && !stream.readableEnded) {
+    // Express's parsers add the member even if they leave the body unread, and Fastify refuses an unknown type itself.
+    const isCallersFault = stream === request && "body" in request;
+    throw isCallersFault ? withStatus(unseen("no parser has read its content type"), 415) : unseen("it has not been read yet");
+  }
+  if (body instanceof Uint8Array) return withoutBoundary(body, type);
+  // In Fastify, these are methods.
+  const files = [request.file, typeof request.files === "object" ? Object.values(request.files ?? {}) : []].flat(2);
+  const uploads = await Promise.all(files.filter((file) => typeof file === "object" && file !== null).map(describeUpload));
+  // Express 4's parsers leave an empty object if there is no body, or if other middleware reads it.
+  const isEmpty = body === undefined || (typeof body === "object" && body !== null && Object.keys(body).length === 0 && !MAY_BE_EMPTY.test(type));
+  if (!isEmpty || uploads.length > 0) return describe(body, uploads);
+  if (hasBody(request, stream)) throw unseen("it was read, but is not in request.body");
+  return "";
+}
+
+module.exports = { bodyOf, joinBytes };

@@ -1,0 +1,141 @@
+// Decides the limits of one request in up to three calls, of which each runs only if the earlier ones are granted:
+//
+//   part         limits                                           if a later part fails     after the handler
+//   permit       concurrency limits                               it is released            it is released
+//   counted      all others                                       it is refunded            it stays charged
+//   refundable   billed ones, or else those under the request ID                            `Ending` decides
+"use strict";
+/** @import * as Api from "../types.d.ts" */
+/** @import { Internals } from "./client.js" */
+/** @import { Permit } from "./permits.js" */
+
+const { ABANDON, INTERNALS } = require("./client.js");
+const { stackedHeaders } = require("./headers.js");
+const { FROM_MIDDLEWARE, REFUNDED_LATER } = require("./options.js");
+const { RETURN_WAIT_MS } = require("./returns.js");
+const { within } = require("./time.js");
+
+const MAX_LIMITS = 16;
+
+/**
+ * An application's own client has neither symbol, and so holds no permits and bills nothing.
+ * @typedef {Api.RefundingClient & { [INTERNALS]?: Internals, [ABANDON]?: (grant: Api.Decision) => Promise<void> | undefined }} LimiterClient
+ */
+/**
+ * @typedef {object} Plan
+ * @property {Api.Limit[]} limits
+ * @property {Api.Limit[]} [guardLimits] Those of `limits` that are never refundable.
+ * @property {{ requestId: string, requestTtlMs: number | undefined }} [order]
+ * @property {boolean} [refundsByStatus]
+ * @property {boolean} [mayUndo] Whether the caller may call `undo`.
+ * @property {(decision: Api.Decision) => void} [onDecision] Sees the decision of each part.
+ */
+/**
+ * @typedef {object} Outcome
+ * @property {Api.Decision} decision A grant has the limits of all parts, and is the object that refunds the refundable one.
+ * @property {Permit} [permit] The caller must release it.
+ * @property {{ limits: Api.Limit[], isBilled: boolean }} [refundable]
+ * @property {() => Promise<unknown>} [undo] Refunds the counted part. It never rejects, and returns within a second.
+ */
+
+/**
+ * Adds the grant of an earlier part to `grant`, which must stay the same object for its refund.
+ * @param {Api.Decision} grant
+ * @param {Api.Decision} earlier
+ */
+function merge(grant, earlier) {
+  grant.headers = { ...earlier.headers, ...stackedHeaders(grant, { getHeader: (name) => earlier.headers[name] }) };
+  grant.limits = [...(grant.limits ?? []), ...(earlier.limits ?? [])];
+  grant.degraded ||= earlier.degraded;
+  if (earlier.delayMs) grant.delayMs = Math.max(earlier.delayMs, grant.delayMs ?? 0);
+  if (earlier.remaining === undefined || earlier.remaining > (grant.remaining ?? Infinity)) return;
+  const { limit, remaining, used, resetAfterMs } = earlier;
+  Object.assign(grant, { limit, remaining, used, resetAfterMs });
+}
+
+/**
+ * @param {Api.CheckingClient} client
+ * @param {Api.Limit[]} limits
+ * @param {Api.CheckOptions} options
+ * @returns {Promise<Api.Decision>}
+ */
+function check(client, limits, options) {
+  const [{ policy, key, cost }] = limits;
+  return limits.length === 1 ? client.check(policy, key, { cost, ...options }) : client.checkAll(limits, options);
+}
+
+/**
+ * @param {Plan["order"]} order
+ * @returns {Api.CheckOptions & { [FROM_MIDDLEWARE]?: true, [REFUNDED_LATER]?: true }}
+ */
+function refundableOptions(order) {
+  if (!order) return { refundIfLate: "gateway", [REFUNDED_LATER]: true };
+  return { refundIfLate: "gateway", ...order, chargeIfRefunded: true, [FROM_MIDDLEWARE]: true };
+}
+
+/**
+ * @param {LimiterClient} client
+ * @param {Api.Limit[]} limits Those of `plan` that are in no permit.
+ * @param {Plan} plan
+ * @returns {Promise<Outcome>}
+ */
+async function checkParts(client, limits, { guardLimits = [], order, refundsByStatus, mayUndo, onDecision }) {
+  const internals = client[INTERNALS];
+  const billed = limits.filter((limit) => internals?.policies.isBilled([limit]));
+  const isBilled = billed.length > 0;
+  const isSplit = order !== undefined || refundsByStatus || limits.length > MAX_LIMITS;
+  const refundable = isBilled || !isSplit ? billed : limits.filter((limit) => !guardLimits.includes(limit));
+  const counted = limits.filter((limit) => !refundable.includes(limit));
+
+  /** @type {Outcome | undefined} */
+  let first;
+  if (counted.length > 0) {
+    // With `true`, the check gets a short-lived ID of the client's own, by which it can be refunded.
+    const grant = await check(client, counted, { refundIfLate: mayUndo || refundable.length > 0 ? true : "gateway" });
+    onDecision?.(grant);
+    // In an outage, every refusal would wait in vain.
+    const undo = () => within(Promise.resolve(client[ABANDON]?.(grant)), grant.degraded ? 0 : RETURN_WAIT_MS);
+    first = { decision: grant, undo };
+    if (!grant.allowed || refundable.length === 0) return first;
+  }
+
+  let decision;
+  try {
+    await internals?.returns.of(refundable);
+    decision = await check(client, refundable, refundableOptions(order));
+    onDecision?.(decision);
+  } finally {
+    if (!decision?.allowed) await first?.undo?.();
+  }
+  if (!decision.allowed) return { decision };
+  if (first) merge(decision, first.decision);
+  return { decision, refundable: { limits: refundable, isBilled }, undo: first?.undo };
+}
+
+/**
+ * @param {LimiterClient} client
+ * @param {Plan} plan
+ * @returns {Promise<Outcome>}
+ */
+async function checkRequest(client, plan) {
+  const { limits } = plan;
+  const internals = client[INTERNALS];
+  await internals?.probe.learn(limits);
+  const held = limits.filter(({ policy }) => internals?.policies.hasPermits(policy));
+  const permit = held.length > 0 ? await internals?.permits.take(held) : undefined;
+  if (!permit) return checkParts(client, limits, plan);
+  plan.onDecision?.(permit.decision);
+  if (!permit.decision.allowed) return { decision: permit.decision };
+  if (held.length === limits.length) return { decision: permit.decision, permit };
+  let outcome;
+  try {
+    outcome = await checkParts(client, limits.filter((limit) => !held.includes(limit)), plan);
+  } finally {
+    if (!outcome?.decision.allowed) permit.release();
+  }
+  if (!outcome.decision.allowed) return outcome;
+  merge(outcome.decision, permit.decision);
+  return { ...outcome, permit };
+}
+
+module.exports = { check, checkRequest };

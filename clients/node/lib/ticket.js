@@ -1,0 +1,162 @@
+// The limits of a guard for one request, which are either deferred or prepaid.
+//
+//   the ticket ends as                                  deferred                           prepaid
+//   a later limiter takes it over, and grants           it has joined that check           it stays charged
+//   that limiter denies, or gets no decision            it costs nothing                   it is refunded
+//   a CORS preflight succeeds                           it costs nothing                   it is refunded
+//   any other response starts, or the request ends      it is charged in the background    it stays charged
+//
+// Invariant: a ticket ends once, and counts in its slot until the slot has seen the decision about it.
+"use strict";
+/** @import * as Api from "../types.d.ts" */
+/** @import { Slot } from "./guard-slots.js" */
+/** @import { LimiterClient } from "./request-check.js" */
+
+const { INTERNALS } = require("./client.js");
+const { Connection } = require("./connection.js");
+const { headerOf } = require("./headers.js");
+const { limitName } = require("./keys.js");
+const { check } = require("./request-check.js");
+
+/**
+ * A browser sends no credentials in a preflight, so a request that has some may be a guess.
+ * @param {any} request
+ * @returns {boolean}
+ */
+function isPreflight(request) {
+  const has = (/** @type {string} */ name) => headerOf(request, name) !== undefined;
+  return request.method === "OPTIONS" && has("origin") && has("access-control-request-method") && !["authorization", "cookie", "x-api-key"].some(has);
+}
+
+/**
+ * @param {unknown} given The last argument of `writeHead`.
+ * @returns {unknown[]} It includes the name of each header.
+ */
+function namesIn(given) {
+  if (Array.isArray(given)) return given.flat();
+  return typeof given === "object" && given !== null ? Object.keys(given) : [];
+}
+
+class Ticket {
+  #request;
+  #slot;
+  #refund;
+  /** @type {"open" | "taken" | "closed"} */
+  #state = "open";
+
+  /**
+   * @param {LimiterClient} client
+   * @param {unknown} request
+   * @param {Api.Limit[]} limits
+   * @param {Slot} slot It already counts this ticket.
+   * @param {() => Promise<unknown> | undefined} [refund] Present if the ticket is prepaid.
+   */
+  constructor(client, request, limits, slot, refund) {
+    this.client = client;
+    this.limits = limits;
+    this.#request = request;
+    this.#slot = slot;
+    this.#refund = refund;
+  }
+
+  /** Whether the request has been answered or has ended before any limiter took this ticket over. */
+  get isClosed() {
+    return this.#state === "closed";
+  }
+
+  /**
+   * Hands the ticket to a later limiter, which must then call `settle`.
+   * @param {Api.Limit[]} limits Those of that limiter.
+   * @returns {Api.Limit[]} The limits that it must check.
+   */
+  takeOver(limits) {
+    this.#state = "taken";
+    if (!this.#refund) {
+      const names = limits.map(limitName);
+      return [...limits, ...this.limits.filter((own) => !names.includes(limitName(own)))];
+    }
+    return limits.flatMap((limit) => {
+      const paid = this.limits.find((own) => limitName(own) === limitName(limit));
+      if (!paid) return limit;
+      const cost = (limit.cost ?? 1) - (paid.cost ?? 1);
+      return cost <= 0 ? [] : { ...limit, cost };
+    });
+  }
+
+  /** @param {Api.Decision} decision It may include this ticket's limits. */
+  record(decision) {
+    this.#slot.record(this.limits, decision);
+  }
+
+  /**
+   * Ends the ticket without a check of its own.
+   * @param {boolean} isCharged
+   * @returns {Promise<void>} It never rejects.
+   */
+  async settle(isCharged) {
+    if (!this.#refund) return this.#slot.endDeferred();
+    if (!isCharged) await this.#refund();
+    this.#slot.endPrepaid(!isCharged);
+  }
+
+  /**
+   * Ends the ticket, unless a limiter has taken it over.
+   * @param {number} [status] Absent if the request has ended without a response.
+   * @param {() => unknown[]} [headerNames] Returns those of the response.
+   * @returns {void}
+   */
+  close(status = 0, headerNames = () => []) {
+    if (this.#state !== "open") return;
+    this.#state = "closed";
+    const isFree = status >= 200 && status < 300 && isPreflight(this.#request) && headerNames().some((name) => /^access-control-allow-/i.test(`${name}`));
+    void (isFree || this.#refund ? this.settle(!isFree) : this.#chargeLate());
+  }
+
+  /**
+   * Closes the ticket when `response` starts or ends.
+   * @param {any} response That of `node:http` or `node:http2`.
+   * @returns {void}
+   */
+  watch(response) {
+    const connection = new Connection(this.#request, response);
+    if (connection.isClosed || response.headersSent) return this.close();
+    const { writeHead } = response;
+    response.writeHead = (/** @type {any[]} */ ...args) => {
+      const result = writeHead.apply(response, args);
+      this.close(args[0], () => [...response.getHeaderNames(), ...namesIn(args.at(-1))]);
+      return result;
+    };
+    connection.watchHandshake(() => this.close());
+    connection.onClose(() => this.close());
+  }
+
+  async #chargeLate() {
+    const { client } = this;
+    const internals = client[INTERNALS];
+    try {
+      await internals?.probe.learn(this.limits);
+      // Nothing would release a permit that is taken now.
+      const limits = this.limits.filter(({ policy }) => !internals?.policies.hasPermits(policy));
+      if (limits.length === 0) return;
+      const decision = await check(client, limits, { refundIfLate: false });
+      this.record(decision);
+      if (decision.degraded || !decision.allowed) this.#slot.markLow();
+      if (!decision.degraded && !decision.allowed) await Promise.allSettled(limits.map((limit) => this.#recordDebt(limit)));
+    } catch {
+      // The client has logged the cause, and the next request meets it in its own check.
+      this.#slot.markLow();
+    } finally {
+      this.#slot.endDeferred();
+    }
+  }
+
+  /**
+   * @param {Api.Limit} limit
+   * @returns {Promise<void>} It rejects if the policy cannot be adjusted.
+   */
+  async #recordDebt({ policy, key, cost = 1 }) {
+    this.#slot.markLow((await this.client.adjust?.(policy, key, cost))?.resetAfterMs);
+  }
+}
+
+module.exports = { Ticket };
