@@ -9,7 +9,7 @@ const { INTERNALS } = require("./client.js");
 const { Connection, nodeResponse } = require("./connection.js");
 const { Ending, parseRefundOn } = require("./ending.js");
 const { QuorateError, withStatus } = require("./error.js");
-const { slotOf } = require("./guard-slots.js");
+const { slotOf, withFloor } = require("./guard-slots.js");
 const { stackedHeaders } = require("./headers.js");
 const { limitName } = require("./keys.js");
 const { hasToken } = require("./late-keys.js");
@@ -147,21 +147,25 @@ function admitter(factory, settings, otherOptions = []) {
     let admission = { allowed: true, headers: {} };
     if (limits.length === 0) return admission;
     const slot = slotOf(client, limits);
-    const policies = client[INTERNALS]?.policies;
-    const mayDefer = !policies?.isBilled(limits) && !limits.some(({ policy }) => policies?.hasPermits(policy));
-    let refund;
+    const { policies, probe } = client[INTERNALS] ?? {};
+    await probe?.learn(limits);
+    // Nothing would release a permit that is taken late.
+    const mayDefer = !policies || limits.every(({ policy }) => policies.has(policy) && !policies.hasPermits(policy));
+    let outcome;
     if (!(mayDefer && slot.tryDefer())) {
-      let outcome;
+      // Requests that a later limiter is about to deny can use up the units for a moment, which must not start a block.
+      const checked = limits.map((limit) => (mayDefer && policies?.blocks(limit.policy) ? withFloor(limit) : limit));
+      /** @type {import("./request-check.js").Plan} */
+      const plan = { limits: checked, guardLimits: checked, mayUndo: true, onDecision: (decision) => slot.record(limits, decision) };
       try {
-        outcome = await slot.prepay(() => checkRequest(client, { limits, mayUndo: true, onDecision: (one) => slot.record(limits, one) }));
+        outcome = await slot.prepay(limits, () => checkRequest(client, plan));
       } catch (error) {
         return refusalFor(error, limits);
       }
-      admission = admissionOf(exchange, visit, limits, outcome);
-      if (!admission.allowed) return admission;
-      const { undo } = outcome;
-      refund = () => undo?.();
     }
+    if (outcome) admission = admissionOf(exchange, visit, limits, outcome);
+    if (!admission.allowed) return admission;
+    const refund = outcome && (outcome.undo ?? (async () => {}));
     const ticket = new Ticket(client, request, limits, slot, refund);
     visit.tickets.push(ticket);
     if (!exchange.isWrapped) ticket.watch(nodeResponse(exchange.response));
@@ -179,6 +183,7 @@ function admitter(factory, settings, otherOptions = []) {
     const bound = requestId ? await orderId(exchange.request, await requestId(exchange.request)) : {};
     if (bound.isTooLarge) return refusal("tooLarge", selected);
     const order = bound.requestId === undefined ? undefined : { requestId: bound.requestId, requestTtlMs };
+    await client[INTERNALS]?.probe.learn(selected);
 
     const tickets = visit.tickets.filter((ticket) => ticket.client === client);
     // The request has been charged, and answered as after a timeout. Its handler must not run without these limits.
@@ -190,9 +195,8 @@ function admitter(factory, settings, otherOptions = []) {
       for (const ticket of tickets) void ticket.settle(true);
       return { allowed: true, headers: {} };
     }
-    const joined = tickets.flatMap((ticket) => ticket.limits);
-    // A repeat must have the same limits under its ID, whether or not its ticket is prepaid.
-    const guardLimits = order ? limits.filter((limit) => joined.some((one) => limitName(one) === limitName(limit))) : joined;
+    const guardNames = tickets.flatMap((ticket) => ticket.limits.map(limitName));
+    const guardLimits = limits.filter((limit) => guardNames.includes(limitName(limit)));
     /** @type {(decision: Api.Decision) => void} */
     const onDecision = (decision) => tickets.forEach((ticket) => ticket.record(decision));
 

@@ -15,12 +15,36 @@ const SHORTEST_LOW_MS = 60_000;
 /** The longest that a denied request waits for prepaid units to come back. */
 const REFUND_WAIT_MS = 1000;
 
+/** @type {(limits: Api.Limit[], policy: string, key: string) => Api.Limit | undefined} */
+const find = (limits, policy, key) => limits.find((one) => one.policy === policy && String(one.key) === key);
+
+/**
+ * Returns `limit` with a floor that pays for the requests that may run uncharged.
+ * @type {(limit: Api.Limit) => Api.Limit}
+ */
+const withFloor = (limit) => ({ ...limit, leave: MAX_DEFERRED * (limit.cost ?? 1) });
+
+/**
+ * Returns how many requests the floors of `denial` can pay for, or 0 if it has another reason too.
+ * @param {Api.Limit[]} limits
+ * @param {Api.Decision} denial
+ * @returns {number}
+ */
+function requestsInFloor(limits, denial) {
+  const counts = (denial.limits ?? []).filter((one) => !one.allowed && !one.shadow).map(({ policy, key, reason, remaining = 0 }) => {
+    const cost = find(limits, policy, key)?.cost || 1;
+    return reason === "floor" ? Math.floor(remaining / cost) : 0;
+  });
+  return counts.length === 0 ? 0 : Math.min(MAX_DEFERRED, ...counts);
+}
+
 class Slot {
   /** The requests that run uncharged, or whose charge is under way. */
   #deferred = 0;
   /** The requests whose charge may still be refunded. */
   #prepaid = 0;
-  #refunds = 0;
+  /** The number of those refunds so far, and of deferred requests that have ended. */
+  #changes = 0;
   #lowUntil = -Infinity;
   /**
    * Resolves once the first checks that are under way have been counted.
@@ -28,7 +52,7 @@ class Slot {
    */
   #checks;
   /**
-   * Aborts at the next refund, or when no request is prepaid.
+   * Aborts at the next change, or when the slot has no requests.
    * @type {Stop | undefined}
    */
   #change;
@@ -42,18 +66,20 @@ class Slot {
 
   endDeferred() {
     this.#deferred--;
+    this.#wake(true);
   }
 
   /**
    * Runs `check`, and again after a denial if units come back. After a grant, the caller must call `endPrepaid`.
    * @template {{ decision: Api.Decision }} Outcome
+   * @param {Api.Limit[]} limits
    * @param {() => Promise<Outcome>} check
-   * @returns {Promise<Outcome>}
+   * @returns {Promise<Outcome | undefined>} Undefined if a floor pays for the request, which is then deferred.
    */
-  async prepay(check) {
+  async prepay(limits, check) {
     let until;
     for (;;) {
-      const refunds = this.#refunds;
+      const changes = this.#changes;
       const pending = check().then((outcome) => {
         if (outcome.decision.allowed) this.#prepaid++;
         return outcome;
@@ -61,19 +87,33 @@ class Slot {
       this.#checks = Promise.allSettled([this.#checks, pending]).then(() => {});
       const outcome = await pending;
       if (outcome.decision.allowed) return outcome;
+      // A request that has ended meanwhile may have taken a unit that this denial still counts.
+      if (this.#deferred + (this.#changes - changes) < requestsInFloor(limits, outcome.decision)) {
+        this.#deferred++;
+        return undefined;
+      }
       until ??= performance.now() + REFUND_WAIT_MS;
       // The grant that has taken the last unit can arrive after this denial.
       await within(this.#checks, until - performance.now());
-      if (this.#prepaid > 0 && this.#refunds === refunds) await sleep(until - performance.now(), (this.#change ??= new Stop()));
-      if (this.#refunds === refunds || performance.now() >= until) return outcome;
+      if (!this.#isIdle && this.#changes === changes) await sleep(until - performance.now(), (this.#change ??= new Stop()));
+      if (this.#changes === changes || performance.now() >= until) return outcome;
     }
   }
 
   /** @param {boolean} isRefunded */
   endPrepaid(isRefunded) {
     this.#prepaid--;
-    if (isRefunded) this.#refunds++;
-    else if (this.#prepaid > 0) return;
+    this.#wake(isRefunded);
+  }
+
+  get #isIdle() {
+    return this.#prepaid === 0 && this.#deferred === 0;
+  }
+
+  /** @param {boolean} isChange */
+  #wake(isChange) {
+    if (isChange) this.#changes++;
+    else if (!this.#isIdle) return;
     this.#change?.abort();
     this.#change = undefined;
   }
@@ -93,7 +133,7 @@ class Slot {
    */
   record(limits, decision) {
     for (const { policy, key, shadow, allowed, remaining = Infinity, resetAfterMs = 0, retryAfterMs = 0 } of decision.limits ?? []) {
-      const limit = limits.find((one) => one.policy === policy && String(one.key) === key);
+      const limit = find(limits, policy, key);
       if (limit && !shadow && (!allowed || remaining < MAX_DEFERRED * (limit.cost ?? 1))) this.markLow(Math.max(resetAfterMs, retryAfterMs));
     }
   }
@@ -120,4 +160,4 @@ function slotOf(client, limits) {
   return (table.slots[(hash >>> 0) % SLOTS] ??= new Slot());
 }
 
-module.exports = { Slot, slotOf };
+module.exports = { Slot, slotOf, withFloor };

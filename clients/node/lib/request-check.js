@@ -24,7 +24,7 @@ const MAX_LIMITS = 16;
 /**
  * @typedef {object} Plan
  * @property {Api.Limit[]} limits
- * @property {Api.Limit[]} [guardLimits] Those of `limits` that are never refundable.
+ * @property {Api.Limit[]} [guardLimits] Those of `limits` that are a guard's, and so neither billed nor refundable.
  * @property {{ requestId: string, requestTtlMs: number | undefined }} [order]
  * @property {boolean} [refundsByStatus]
  * @property {boolean} [mayUndo] Whether the caller may call `undo`.
@@ -60,8 +60,8 @@ function merge(grant, earlier) {
  * @returns {Promise<Api.Decision>}
  */
 function check(client, limits, options) {
-  const [{ policy, key, cost }] = limits;
-  return limits.length === 1 ? client.check(policy, key, { cost, ...options }) : client.checkAll(limits, options);
+  const [{ policy, key, ...amounts }] = limits;
+  return limits.length === 1 ? client.check(policy, key, { ...amounts, ...options }) : client.checkAll(limits, options);
 }
 
 /**
@@ -81,10 +81,11 @@ function refundableOptions(order) {
  */
 async function checkParts(client, limits, { guardLimits = [], order, refundsByStatus, mayUndo, onDecision }) {
   const internals = client[INTERNALS];
-  const billed = limits.filter((limit) => internals?.policies.isBilled([limit]));
+  const own = limits.filter((limit) => !guardLimits.includes(limit));
+  const billed = own.filter((limit) => internals?.policies.isBilled([limit]));
   const isBilled = billed.length > 0;
   const isSplit = order !== undefined || refundsByStatus || limits.length > MAX_LIMITS;
-  const refundable = isBilled || !isSplit ? billed : limits.filter((limit) => !guardLimits.includes(limit));
+  const refundable = isBilled || !isSplit ? billed : own;
   const counted = limits.filter((limit) => !refundable.includes(limit));
 
   /** @type {Outcome | undefined} */
@@ -95,7 +96,8 @@ async function checkParts(client, limits, { guardLimits = [], order, refundsBySt
     onDecision?.(grant);
     // In an outage, every refusal would wait in vain.
     const undo = () => within(Promise.resolve(client[ABANDON]?.(grant)), grant.degraded ? 0 : RETURN_WAIT_MS);
-    first = { decision: grant, undo };
+    // A handler cannot refund a copy.
+    first = { decision: guardLimits.length > 0 ? { ...grant } : grant, undo };
     if (!grant.allowed || refundable.length === 0) return first;
   }
 
@@ -113,14 +115,13 @@ async function checkParts(client, limits, { guardLimits = [], order, refundsBySt
 }
 
 /**
- * @param {LimiterClient} client
+ * @param {LimiterClient} client It must have probed the policies.
  * @param {Plan} plan
  * @returns {Promise<Outcome>}
  */
 async function checkRequest(client, plan) {
   const { limits } = plan;
   const internals = client[INTERNALS];
-  await internals?.probe.learn(limits);
   const held = limits.filter(({ policy }) => internals?.policies.hasPermits(policy));
   const permit = held.length > 0 ? await internals?.permits.take(held) : undefined;
   if (!permit) return checkParts(client, limits, plan);

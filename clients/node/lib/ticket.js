@@ -12,7 +12,6 @@
 /** @import { Slot } from "./guard-slots.js" */
 /** @import { LimiterClient } from "./request-check.js" */
 
-const { INTERNALS } = require("./client.js");
 const { Connection } = require("./connection.js");
 const { headerOf } = require("./headers.js");
 const { limitName } = require("./keys.js");
@@ -49,7 +48,7 @@ class Ticket {
    * @param {unknown} request
    * @param {Api.Limit[]} limits
    * @param {Slot} slot It already counts this ticket.
-   * @param {() => Promise<unknown> | undefined} [refund] Present if the ticket is prepaid.
+   * @param {() => Promise<unknown>} [refund] Present if the ticket is prepaid.
    */
   constructor(client, request, limits, slot, refund) {
     this.client = client;
@@ -131,13 +130,8 @@ class Ticket {
   }
 
   async #chargeLate() {
-    const { client } = this;
-    const internals = client[INTERNALS];
+    const { client, limits } = this;
     try {
-      await internals?.probe.learn(this.limits);
-      // Nothing would release a permit that is taken now.
-      const limits = this.limits.filter(({ policy }) => !internals?.policies.hasPermits(policy));
-      if (limits.length === 0) return;
       const decision = await check(client, limits, { refundIfLate: false });
       this.record(decision);
       if (decision.degraded || !decision.allowed) this.#slot.markLow();

@@ -18,6 +18,8 @@ const [LIMIT, MARGIN] = [40, 8];
 const POLICIES = `policy = [
   { name = "address", algorithm = "sliding_log", limit = ${LIMIT}, window = "1h" },
   { name = "user", algorithm = "sliding_log", limit = 2, window = "1h" },
+  { name = "blocking", algorithm = "sliding_log", limit = ${LIMIT}, window = "1h", block_for = "24h" },
+  { name = "one", algorithm = "concurrency", limit = 1, ttl = "1h" },
   { name = "paid", algorithm = "fixed_window", limit = 1000, calendar = "month", record_usage = true },
 ]`;
 const PREFLIGHT = { origin: "https://app.example.com", "access-control-request-method": "GET" };
@@ -261,12 +263,37 @@ test("a guard that is mounted twice charges once, and another client's limiter l
   assert.deepEqual([await site.used(), site.checks, other.checks], [1, ["address"], ["user"]]);
 });
 
-test("a guard of a billed policy checks first", async (context) => {
+test("a guard takes a permit first, and a failure does not refund its billed policy", async (context) => {
   const site = new Site();
-  site.outer.policy = "paid";
-  await site.used("paid");
-  const url = await guarded(context, site, false, async (_, response) => response.json(await site.used("paid")));
+  site.outer.policy = "one";
+  const url = await guarded(context, site, false, async (_, response) => response.json(await site.used("one")));
   assert.equal(await (await fetch(url)).json(), 1);
+
+  site.outer.policy = "paid";
+  const named = expressMiddleware({ ...site.inner, policy: "paid" });
+  assert.equal(await status(await guarded(context, site, false, named, (_, response) => response.sendStatus(500))), 500);
+  await site.client.close();
+  assert.equal(await site.used("paid"), 1);
+});
+
+test("under block_for, only the address's own excess starts a block", async (context) => {
+  const site = new Site();
+  site.outer.policy = "blocking";
+  await site.client.checkAll([{ policy: "user", key: site.key, cost: 2 }, { policy: "blocking", key: site.key, cost: LIMIT - 3 }]);
+  const url = await withExpress(express)(context, site);
+  assert.equal(await status(`${url}/open`), 200);
+  assert.deepEqual(await burst(30, `${url}/me`, RIGHT), { 429: 30 });
+  assert.deepEqual([await status(`${url}/open`), await status(`${url}/open`)], [200, 200]);
+  const excess = await fetch(`${url}/open`);
+  assert.deepEqual([excess.status, excess.headers.get("retry-after") > 23 * 3600], [429, true]);
+});
+
+test("under block_for, 200 concurrent wrong tokens get at most the limit and the margin", async (context) => {
+  const site = new Site();
+  site.outer.policy = "blocking";
+  const { 401: served, ...others } = await burst(200, `${await withExpress(express)(context, site)}/me`, WRONG);
+  assert.ok(served >= LIMIT - MARGIN && served <= LIMIT + MARGIN, `${served}`);
+  assert.deepEqual(others, { 429: 200 - served });
 });
 
 test("after a late charge has failed, requests are checked first", async (context) => {
