@@ -9,11 +9,13 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 use quorate_client::admin::{Admin, CreditChange};
+use quorate_client::layer::admission::{Terms, admit, defer, prepay};
 use quorate_client::{
-    Acquire, Adjust, Block, Charge, Check, Client, ClientBuilder, Error, Fallback, OnUnavailable, RequestId, Reserve,
-    Reset, TakePermit, Tls, Token,
+    Acquire, Adjust, Block, Charge, Check, Client, ClientBuilder, Error, Fallback, Limit, OnUnavailable, RequestId,
+    Reserve, Reset, TakePermit, Tls, Token,
 };
 
+use crate::admission::{Ticket, hand_over};
 use crate::arguments::{self, Any, LimitSpec, Options, Request, RequestFields, With as _, duration, optional_duration};
 use crate::call::Call;
 use crate::credits::lot_id;
@@ -27,7 +29,7 @@ use crate::plans::{Billing, OverrideFields};
 use crate::process::{Process, ProcessBound, lock};
 use crate::started::Started;
 use crate::target::Target;
-use crate::{admission, corrections, times};
+use crate::{corrections, times};
 
 /// The settings of `quorate.Client`, with the environment applied.
 #[derive(FromPyObject)]
@@ -148,10 +150,45 @@ impl Connection {
         Call::converting(process, future, move |py, result| observer.report(py, &limits, result))
     }
 
+    /// Like [`start`](Self::start), for middleware that checks `limits` with this `timeout`.
+    fn start_middleware(
+        &self,
+        py: Python<'_>,
+        limits: &[LimitSpec],
+        timeout: Option<Any<'_>>,
+    ) -> PyResult<(Arc<Started>, Terms)> {
+        let deadline = optional_duration("the timeout", timeout)?;
+        let started = self.start(py)?;
+        if let (Some(timeout), Some(first)) = (deadline, limits.first()) {
+            started.register_timeout(py, &first.policy, timeout);
+        }
+        Ok((started, Terms { deadline, ..Terms::default() }))
+    }
+
+    fn admit_on(
+        &self,
+        started: Arc<Started>,
+        terms: Terms,
+        limits: Vec<LimitSpec>,
+        request_id: Option<String>,
+        tickets: &[Py<Ticket>],
+    ) -> Call {
+        let tickets: Vec<_> = tickets.iter().filter_map(|ticket| ticket.get().shared()).collect();
+        self.decide(started, limits, async move |client, process, limits| {
+            let id = request_id.as_deref().map(RequestId::new);
+            let admission = admit(&client, borrowed(&limits), id, &tickets, &terms).await?;
+            Ok(hand_over(process, &client, admission, request_id).await)
+        })
+    }
+
     /// Returns this process's client, if it has one.
     pub(crate) fn client(&self) -> Option<Client> {
         self.running().map(|started| started.client().clone())
     }
+}
+
+fn borrowed(limits: &[LimitSpec]) -> Vec<Limit<'_>> {
+    limits.iter().map(LimitSpec::borrowed).collect()
 }
 
 /// Returns a call that waits for the process's first connection, and then runs.
@@ -204,11 +241,6 @@ impl Connection {
             connection.builder()?.limits().map_err(raise)?;
         }
         Ok(connection)
-    }
-
-    /// Returns whether `policy` records usage. That is false while this process does not know it.
-    fn is_billed(&self, policy: &str) -> bool {
-        self.running().is_some_and(|started| started.client().with_policy(policy, |it| it.record_usage) == Some(true))
     }
 
     fn set_has_hook(&self, has_hook: bool) {
@@ -314,22 +346,45 @@ impl Connection {
         }))
     }
 
+    fn defer(&self, py: Python<'_>, limits: Vec<LimitSpec>, timeout: Option<Any<'_>>) -> PyResult<Option<Ticket>> {
+        let (started, terms) = self.start_middleware(py, &limits, timeout)?;
+        let _runtime = started.process().enter();
+        let ticket = defer(started.client(), &borrowed(&limits), &terms);
+        Ok(ticket.map(|ticket| Ticket::new(started.process(), ticket)))
+    }
+
+    fn prepay(&self, py: Python<'_>, limits: Vec<LimitSpec>, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        let (started, terms) = self.start_middleware(py, &limits, timeout)?;
+        Ok(self.decide(started, limits, async move |client, process, limits| {
+            let (admission, ticket) = prepay(&client, &borrowed(&limits), &terms).await?;
+            let (decision, permit) = hand_over(process, &client, admission, None).await;
+            Ok((decision, permit, ticket.map(|ticket| Ticket::new(process, ticket))))
+        }))
+    }
+
+    #[pyo3(signature = (limits, request_id, timeout, tickets=Vec::new()))]
     fn admit(
         &self,
         py: Python<'_>,
         limits: Vec<LimitSpec>,
         request_id: Option<String>,
         timeout: Option<Any<'_>>,
+        tickets: Vec<Py<Ticket>>,
     ) -> PyResult<Call> {
-        let id = request_id.map(RequestId::new);
-        let timeout = optional_duration("the timeout", timeout)?;
-        let started = self.start(py)?;
-        if let (Some(timeout), Some(first)) = (timeout, limits.first()) {
-            started.register_timeout(py, &first.policy, timeout);
-        }
-        Ok(self.decide(started, limits, async move |client, process, limits| {
-            admission::admit(process, &client, &limits, id, timeout).await
-        }))
+        let (started, terms) = self.start_middleware(py, &limits, timeout)?;
+        Ok(self.admit_on(started, terms, limits, request_id, &tickets))
+    }
+
+    #[pyo3(signature = (limits, timeout, tickets=Vec::new()))]
+    fn admit_unbilled(
+        &self,
+        py: Python<'_>,
+        limits: Vec<LimitSpec>,
+        timeout: Option<Any<'_>>,
+        tickets: Vec<Py<Ticket>>,
+    ) -> PyResult<Call> {
+        let (started, terms) = self.start_middleware(py, &limits, timeout)?;
+        Ok(self.admit_on(started, Terms { skips_billed: true, ..terms }, limits, None, &tickets))
     }
 
     fn settle(&self, py: Python<'_>, handle: Any<'_>, actual: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {

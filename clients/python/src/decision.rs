@@ -1,5 +1,6 @@
 //! The results of checks and adjustments, as Python objects. `_native.pyi` documents their attributes.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pyo3::prelude::*;
@@ -45,6 +46,11 @@ pub(crate) struct Decision {
     pub(crate) inner: quorate_client::Decision,
     cause: Option<Description>,
     charge: ProcessBound<Charge>,
+    #[pyo3(get)]
+    pub(crate) is_billed: bool,
+    #[pyo3(get)]
+    pub(crate) request_id: Option<String>,
+    is_kept: AtomicBool,
 }
 
 impl Decision {
@@ -58,14 +64,16 @@ impl Decision {
         inner: quorate_client::Decision,
         charge: Option<Charge>,
     ) -> Decision {
-        Decision { cause: inner.cause().map(Description::of), inner, charge: ProcessBound::new(process, charge) }
+        let (cause, charge) = (inner.cause().map(Description::of), ProcessBound::new(process, charge));
+        Decision { inner, cause, charge, is_billed: false, request_id: None, is_kept: false.into() }
     }
 
     /// Copies the decision of a reservation or permit, which keeps the charge.
     pub(crate) fn copy_of(process: &'static Process, original: &quorate_client::Decision) -> Decision {
-        let cause = original.cause().map(Description::of);
-        let charge = ProcessBound::new(process, None);
-        Decision { inner: copy(original), cause, charge }
+        Decision {
+            cause: original.cause().map(Description::of),
+            ..Decision::with_charge(process, copy(original), None)
+        }
     }
 
     pub(crate) fn take_charge(&self) -> PyResult<Option<Charge>> {
@@ -75,6 +83,15 @@ impl Decision {
 
 #[pymethods]
 impl Decision {
+    fn keep_charge(&self) {
+        self.is_kept.store(true, Ordering::Relaxed);
+    }
+
+    #[getter]
+    fn is_kept(&self) -> bool {
+        self.is_kept.load(Ordering::Relaxed)
+    }
+
     #[getter]
     fn allowed(&self) -> bool {
         self.inner.allowed

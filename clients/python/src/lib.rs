@@ -36,6 +36,8 @@ mod warnings;
 #[pyo3::pymodule]
 mod _native {
     #[pymodule_export]
+    use crate::admission::{Ticket, order_id};
+    #[pymodule_export]
     use crate::arguments::LimitSpec;
     #[pymodule_export]
     use crate::call::{Call, Poller};

@@ -30,6 +30,15 @@ where
     }
 }
 
+impl<T, U> Decided for (Decision, T, U)
+where
+    Self: for<'py> IntoPyObject<'py> + Send + 'static,
+{
+    fn is_degraded(&self) -> bool {
+        self.0.is_degraded()
+    }
+}
+
 pub(crate) struct Observer {
     callback: Py<PyAny>,
     /// Whether the application has a hook. Otherwise the callback gets only fallbacks, and other calls pay nothing.

@@ -58,6 +58,23 @@ pub(crate) const KNOWN_HANDLES: usize = 4 * 1024;
 /// Maximum total bytes of the keys that are remembered for one handle.
 pub(crate) const KNOWN_HANDLE_KEY_BYTES: usize = 2 * 1024;
 
+/// Slots in the table of the limiters before authentication. The hash of a caller's limits selects one.
+#[cfg(feature = "tower")]
+pub(crate) const GUARD_SLOTS: usize = 16 * 1024;
+/// The most requests of one caller that such a limiter passes before it has charged them.
+#[cfg(feature = "tower")]
+pub(crate) const GUARD_MARGIN: u32 = 8;
+/// The shortest time for which it checks first, once a caller's limit has run low or could not be checked.
+#[cfg(feature = "tower")]
+pub(crate) const GUARD_LOW_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest time that a request which it has denied waits for units that other requests may give back.
+#[cfg(feature = "tower")]
+pub(crate) const GUARD_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The largest body of a gRPC call that the layer reads to bind a request ID. It is tonic's default limit for a message.
+#[cfg(feature = "tonic")]
+pub(crate) const GRPC_BODY_BYTES: usize = 4 * 1024 * 1024;
+
 /// Buckets in the table of leases. A key's hash selects the bucket.
 pub(crate) const LEASE_BUCKETS: usize = 128;
 /// Maximum leases in one bucket. Further hot keys of that bucket get none.

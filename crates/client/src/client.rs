@@ -429,8 +429,8 @@ impl Client {
 
     /// Closes this client and all its clones, and returns when the shutdown is complete.
     ///
-    /// The client first waits up to a second for the settlement of its leases and the background refunds of canceled
-    /// calls and dropped permits. It then fails the queued calls, waits up to a second for those in flight, and closes
+    /// The client first waits up to a second for the settlement of its leases and the background refunds of canceled calls,
+    /// dropped permits, and billed requests that have no response yet. It then fails the queued calls, waits up to a second for those in flight, and closes
     /// its sessions. Permits that are still held are no longer renewed, and expire.
     ///
     /// Dropping the last clone closes the client in the background instead, after those have finished. If the cluster

@@ -459,10 +459,10 @@ faults! {
     TopUpKeepsStoredDenial,
     /// A repeat moves on from a stored denial although its peek is denied. Breaks "Billed equals served".
     DeniedPeekMovesOn,
-    /// Middleware sends a supplied ID that looks like a successor as it is. Breaks "Billed equals served".
-    SuppliedIdReachesSuccessor,
-    /// Middleware sends a supplied ID that looks like the hash of another as it is. Breaks "Billed equals served".
-    SuppliedIdReachesHash,
+    /// Middleware does not bind a supplied ID to the request's target. Breaks "Billed equals served".
+    OrderIdIgnoresTarget,
+    /// Middleware does not bind a supplied ID to the request's body. Breaks "Billed equals served".
+    OrderIdIgnoresBody,
     /// A replay that fails is not given up, as if it had no part in the charge. Breaks "Billed equals served".
     FailedReplayKeepsHold,
     /// A body that is pending at first is not refunded if it fails without a chunk. Breaks "Billed equals served".

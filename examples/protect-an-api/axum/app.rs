@@ -31,9 +31,9 @@ fn user(request: &Parts) -> Option<String> {
 
 pub(crate) fn app(client: &Client, proxies: &str) -> Result<Router, Box<dyn Error>> {
     let address = ClientIp::trusted(proxies.split_terminator(','))?;
-    let by_address = RateLimitLayer::new(client.clone(), "per-address").key(address.clone());
-    let limits = (by_address.clone())
-        .also("per-user", user)
+    let guard = RateLimitLayer::new(client.clone(), "per-address").key(address.clone()).if_unchecked();
+    let limits = RateLimitLayer::new(client.clone(), "per-user")
+        .key(user)
         .also("global", Everyone)
         .also("search", move |it: &Parts| user(it).or_else(|| address.identify(it)))
         .only_if(|request| request.uri.path() == "/search")
@@ -50,7 +50,7 @@ pub(crate) fn app(client: &Client, proxies: &str) -> Result<Router, Box<dyn Erro
         .route("/me", get(me))
         .route_layer(limits)
         .route_layer(from_fn(authenticate))
-        .layer(by_address.if_unchecked()) // wrong tokens and unknown paths
+        .layer(guard)
         .layer(cors)
         .route("/health", get("ok")))
 }

@@ -149,6 +149,12 @@ pub struct Permit {
 }
 
 impl Permit {
+    /// Returns a permit that only keeps `held`.
+    #[cfg(feature = "tower")]
+    pub(crate) fn holding(held: HeldPermits) -> Permit {
+        Permit { decision: Decision { allowed: true, ..Decision::default() }, held: Some(held) }
+    }
+
     /// Returns whether the permit was granted.
     pub fn allowed(&self) -> bool {
         self.decision.allowed

@@ -35,7 +35,7 @@ use crate::queue::reply::{Cancellation, OutcomeReceiver, ReplySlot};
 use crate::types::charge::{Charge, ChargedKey, LimitCharge, ShardCharge, StoredCharge};
 use crate::types::check_spec::{CheckSpec, Limit};
 use crate::types::late::{LateGrants, LatePart};
-use crate::types::policies::ClusterTag;
+use crate::types::policies::{ClusterTag, Property};
 
 /// The policy, key and cost of each limit of a check, by ordinal.
 type PendingLimits = SmallVec<[(PolicyId, ChargedKey, Cost); 1]>;
@@ -259,8 +259,19 @@ impl Dispatcher {
         let is_hold = matches!(*stored, StoredCharge::Hold(_));
         let timeout = if is_hold { caps::GIVE_UP_TIMEOUT } else { caps::BACKGROUND_REFUND_TIMEOUT };
         if let Err(error) = self.unary(Some(timeout)).refund(&stored).await {
-            self.background_refunds.log_failure(&error);
+            let limits = stored.limits().iter();
+            let lost: Vec<_> = limits.map(|it| (it.policy.clone(), it.key.clone(), it.cost.unwrap_or(1))).collect();
+            let is_billed = lost.iter().any(|(policy, ..)| self.has_property(policy, Property::Billed));
+            self.background_refunds.log_failure(&error, is_billed, &lost);
         }
+    }
+
+    /// Returns the policy's name, the key and the units of `item`.
+    fn describe(&self, item: &LimitCharge) -> (String, String, u64) {
+        let routes = self.engine.routes.load();
+        let policy = routes.as_ref().and_then(|routes| routes.policies.set.get(item.policy));
+        let name = policy.map(|policy| policy.name.clone()).unwrap_or_default();
+        (name, String::from_utf8_lossy(&item.key).into_owned(), item.cost.get())
     }
 
     /// Refunds all `parts`, keeping their order within each shard. Returns those not known to be refunded.
@@ -284,7 +295,8 @@ impl Dispatcher {
             Ok(result) if *is_recorded => result.answer != Answer::Undone(1),
             Ok(result) => !part.is_undone(result),
             Err(error) => {
-                self.background_refunds.log_failure(error);
+                let lost: Vec<_> = part.items.iter().map(|item| self.describe(item)).collect();
+                self.background_refunds.log_failure(error, *is_recorded, &lost);
                 true
             }
         });

@@ -35,7 +35,7 @@ impl BackgroundCount {
 
 /// Spawns and counts the background refunds.
 pub(crate) struct BackgroundRefunds {
-    pub(super) runtime: Handle,
+    pub(crate) runtime: Handle,
     in_flight: Arc<watch::Sender<usize>>,
     /// Charges that were just abandoned and whose refund task has not started yet.
     abandoned: Mutex<Vec<(RefundPermit, Vec<ShardCharge>)>>,
@@ -103,12 +103,14 @@ impl BackgroundRefunds {
         permit
     }
 
-    /// Warns of a refund whose `error` no caller gets. One that has found nothing left to refund is no failure.
-    pub(super) fn log_failure(&self, error: &Error) {
-        if !matches!(error.kind(), ErrorKind::HandleSpent | ErrorKind::Closed)
-            && let Some(before) = self.log.sample(Instant::now())
-        {
-            tracing::warn!(%error, before, "a refund in the background has failed, so a request may stay charged");
+    /// Warns of a refund whose `error` no caller gets. One that has found nothing left to refund is no failure. `lost` lists the
+    /// policies, keys and units. An invoice needs each of those that are billed, so only the others are sampled.
+    pub(super) fn log_failure(&self, error: &Error, is_billed: bool, lost: &[(String, String, u64)]) {
+        if matches!(error.kind(), ErrorKind::HandleSpent | ErrorKind::Closed) {
+            return;
+        }
+        if is_billed || self.log.sample(Instant::now()).is_some() {
+            tracing::warn!(%error, ?lost, "a refund in the background has failed, so a request may stay charged");
         }
     }
 

@@ -6,7 +6,7 @@
 //! - `multi_shard` runs a check whose keys belong to several shards, and `precheck` tells if it is likely to be denied.
 //! - `leased` decides checks from leases, and `lease_task` renews and settles those.
 //! - `adjust` runs resets, adjustments, refunds and settlements, and `auto_refund` refunds the charges of canceled
-//!   calls, in the `background`.
+//!   calls, in the `background`. `unfinished` lists the requests that closing the client refunds.
 //! - `request` runs calls with a request ID, and `unary` sends those that no frame can carry.
 //! - `waiters` keeps the calls that wait for the same limits in order, and `reserved` tells what they can hope for.
 //! - `permits` renews and releases the permits of concurrency limits, and `releases` lets a new one wait for that.
@@ -33,6 +33,7 @@ mod route;
 mod route_wait;
 mod submit;
 pub(crate) mod unary;
+pub(crate) mod unfinished;
 pub(crate) mod waiters;
 
 use std::sync::atomic::AtomicU64;
@@ -53,6 +54,7 @@ use self::retry::RetryState;
 use self::round_trip::RoundTrip;
 use self::route_wait::UnknownPolicies;
 use self::unary::{Connections, KnownHandles};
+use self::unfinished::Unfinished;
 use self::waiters::Waiters;
 use crate::backoff::Jitter;
 use crate::caps;
@@ -83,7 +85,7 @@ pub(crate) struct Dispatcher {
     /// The time that the cluster has to respond to a check that sets no deadline of its own, and has a fallback.
     pub(crate) deadline: Duration,
     /// The same for a check that fails closed.
-    fail_closed_deadline: Duration,
+    pub(crate) fail_closed_deadline: Duration,
     denial_cache: Option<DenialCache>,
     /// The policies and keys that have denied a call on several shards.
     denied_keys: DeniedKeys,
@@ -94,6 +96,10 @@ pub(crate) struct Dispatcher {
     pub(crate) fallbacks: Fallbacks,
     pub(crate) in_flight_limit: Option<InFlightLimit>,
     pub(crate) background_refunds: BackgroundRefunds,
+    pub(crate) unfinished: Unfinished,
+    /// Created by the first request of a limiter before authentication.
+    #[cfg(feature = "tower")]
+    pub(crate) guard_slots: std::sync::OnceLock<crate::local::guard_slots::GuardSlots>,
     releases: Releases,
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) reserved: ReservedUnits,
@@ -143,6 +149,9 @@ impl Dispatcher {
             fallbacks,
             in_flight_limit,
             background_refunds: BackgroundRefunds::new(),
+            unfinished: Unfinished::default(),
+            #[cfg(feature = "tower")]
+            guard_slots: std::sync::OnceLock::new(),
             releases: Releases::default(),
             reserved: ReservedUnits::default(),
             denial_log: PolicyLogSamplers::default(),
@@ -374,6 +383,7 @@ impl Dispatcher {
     /// Waits a bounded time for the background refunds and the leases' settlements, then shuts the engine down and
     /// waits for it.
     pub(crate) async fn close(&self) {
+        self.unfinished.abandon_all();
         let returned = async {
             if let Some(leases) = &self.leases {
                 leases.close().await;

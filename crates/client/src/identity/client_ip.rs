@@ -88,7 +88,7 @@ impl ClientIp {
     /// only networks that contain nothing but your proxies: a client in a trusted network can claim any address.
     ///
     /// # Errors
-    /// Fails if a network is malformed, or there are too many.
+    /// Fails if a network is malformed or has every address, or there are too many.
     pub fn trusted<N: AsRef<str>>(networks: impl IntoIterator<Item = N>) -> Result<ClientIp, IdentityError> {
         let networks = networks.into_iter().take(caps::TRUSTED_NETWORKS + 1);
         let trusted = networks.map(|one| network(one.as_ref())).collect::<Result<Vec<_>, _>>()?;
@@ -239,8 +239,9 @@ impl Identify for ClientIp {
 }
 
 /// Returns whether `address` cannot come from the internet. That includes 100.64.0.0/10, which many clusters use for pods.
-fn is_private(address: IpAddr) -> bool {
-    match address {
+#[doc(hidden)]
+pub fn is_private(address: IpAddr) -> bool {
+    match address.to_canonical() {
         IpAddr::V4(v4) => {
             let is_shared = matches!(v4.octets(), [100, 64..=127, ..]);
             v4.is_private() || v4.is_loopback() || v4.is_link_local() || is_shared
@@ -269,7 +270,12 @@ fn network(text: &str) -> Result<IpNet, IdentityError> {
             "{text:?} is not a valid network; use CIDR notation, such as 10.0.0.0/8 or fd00::/8"
         ))
     })?;
-    Ok(unmapped(network))
+    let network = unmapped(network);
+    if network.prefix_len() == 0 {
+        let problem = "would let any caller choose its own address; list only the networks of your proxies";
+        return Err(IdentityError::new(format!("trusting {text:?} {problem}")));
+    }
+    Ok(network)
 }
 
 /// Converts an IPv4-mapped IPv6 network to IPv4, because addresses are compared in that form.

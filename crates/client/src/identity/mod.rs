@@ -64,6 +64,8 @@ mod text;
 use std::borrow::Cow;
 
 pub use client_ip::ClientIp;
+#[doc(hidden)]
+pub use client_ip::is_private;
 pub use combine::{Normalized, OrElse, Tagged};
 pub use headers::{ApiKey, FromExtension, Header};
 /// A request without its body. Keys and costs are derived from it.

@@ -34,27 +34,55 @@ struct Inner {
     decision: Decision,
     decided_at: Instant,
     taken: AtomicBool,
+    is_kept: AtomicBool,
     is_skipped: bool,
+    is_billed: bool,
+    request_id: Option<Arc<str>>,
+}
+
+impl Inner {
+    fn of(decision: Decision) -> Inner {
+        let (taken, is_kept) = Default::default();
+        Inner {
+            decision,
+            decided_at: Instant::now(),
+            taken,
+            is_kept,
+            is_skipped: false,
+            is_billed: false,
+            request_id: None,
+        }
+    }
 }
 
 impl Decided {
-    pub(super) fn new(decision: Decision) -> Self {
-        Decided(Arc::new(Inner {
-            decision,
-            decided_at: Instant::now(),
-            taken: AtomicBool::new(false),
-            is_skipped: false,
-        }))
+    pub(super) fn new(decision: Decision, is_billed: bool, request_id: Option<Arc<str>>) -> Self {
+        Decided(Arc::new(Inner { is_billed, request_id, ..Inner::of(decision) }))
     }
 
     pub(super) fn skipped() -> Self {
         let decision = Decision { allowed: true, limit: u64::MAX, remaining: u64::MAX, ..Decision::default() };
-        Decided(Arc::new(Inner {
-            decision,
-            decided_at: Instant::now(),
-            taken: AtomicBool::new(true),
-            is_skipped: true,
-        }))
+        Decided(Arc::new(Inner { is_skipped: true, ..Inner::of(decision) }))
+    }
+
+    /// Returns the request's [ID](super::RateLimitLayer::request_id), bound to its method, target and body. Store the result of an
+    /// order under this and its customer.
+    pub fn request_id(&self) -> Option<&str> {
+        self.0.request_id.as_deref()
+    }
+
+    /// Keeps the request billed however it ends, as for work that has been done before a failure.
+    pub fn keep_charge(&self) {
+        self.0.is_kept.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_kept(&self) -> bool {
+        self.0.is_kept.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the charge is that of limits which record usage.
+    pub(super) fn is_billed(&self) -> bool {
+        self.0.is_billed
     }
 
     /// Returns whether the request passed without a check, because of [`skip`](super::RateLimitLayer::skip). The decision
@@ -65,7 +93,7 @@ impl Decided {
 
     /// Takes the charge, so that a request that turned out to cost nothing can be refunded with
     /// [`Client::refund`](crate::Client::refund). Only the first call across all clones returns it. Returns `None` if
-    /// the decision charged nothing.
+    /// the decision charged nothing. If some limits are billed, it is the charge of those alone.
     ///
     /// With a request ID, the refund speaks only for this request. The order stays billed if a repeat of it, or the request
     /// that this one repeats, has been served. If such a refund fails in an outage, the client keeps trying for 30 s.

@@ -26,7 +26,7 @@ pub(super) fn is_grpc(request: &Parts) -> bool {
 
 pub(super) fn write(rejection: &Rejection<'_>) -> Response<Bytes> {
     let code = match rejection.status {
-        StatusCode::TOO_MANY_REQUESTS => Code::ResourceExhausted,
+        StatusCode::TOO_MANY_REQUESTS | StatusCode::PAYLOAD_TOO_LARGE => Code::ResourceExhausted,
         StatusCode::SERVICE_UNAVAILABLE => Code::Unavailable,
         StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY => Code::InvalidArgument,
         _ => Code::Internal,

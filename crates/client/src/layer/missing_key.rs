@@ -4,7 +4,7 @@
 /// request always passes.
 ///
 /// A request with an [ambiguous](crate::identity::Identify::is_ambiguous) identity is rejected under every
-/// setting.
+/// setting. So is one whose key is the address, if the server does not provide that.
 ///
 /// ```
 /// use quorate_client::layer::MissingKey;

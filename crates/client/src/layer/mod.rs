@@ -30,6 +30,13 @@
 //!
 //! The layer keeps the inner service's error type, and all clones of a layer share one [`Client`].
 //!
+//! # Billed limits
+//!
+//! A limit is billed if its policy records usage or spends credits. The layer checks the other limits first, and the billed ones
+//! second. It refunds those if the request fails with a status from 500 up, an error, a panic, or a body that breaks before its
+//! first chunk, unless the handler [keeps the charge](Decided::keep_charge). The same holds for an inner layer's refusal, a 405, a
+//! CORS preflight, and a request that has no response when the client closes. The other limits still count such a request.
+//!
 //! # Concurrency limits
 //!
 //! Under a concurrency policy, the layer holds the request's [permit](crate::Permit) until the response body has ended
@@ -39,7 +46,7 @@
 //! # Several layers
 //!
 //! Use one layer per route or group of routes, each with its own policy. Nested layers make independent checks: if an
-//! inner layer denies, the outer layer's charge is not refunded. To charge several limits together or not at all, add
+//! inner layer denies, an outer layer refunds only its billed limits. To charge several limits together or not at all, add
 //! them to one layer with [`also`](RateLimitLayer::also). Put that layer behind your authentication, and an
 //! [`if_unchecked`](RateLimitLayer::if_unchecked) layer before it.
 //!
@@ -53,6 +60,8 @@
 //! # drop(server) }
 //! ```
 
+#[doc(hidden)]
+pub mod admission;
 mod bill;
 mod body;
 mod cost;
@@ -64,10 +73,10 @@ mod if_unchecked;
 mod late_key;
 mod missing_key;
 mod rejection;
+mod request_body;
 mod responder;
 mod responses;
 mod rules;
-mod seen;
 mod service;
 mod status;
 mod windows;
@@ -87,6 +96,7 @@ pub use decided::Decided;
 pub use dialect::Dialect;
 pub use if_unchecked::{IfUnchecked, IfUncheckedLayer};
 pub use missing_key::MissingKey;
+pub use request_body::BodyDigest;
 pub use responder::Responder;
 pub use responses::{Denied, NoDecision, service_unavailable, too_many_requests};
 use rules::{Rule, Rules};
@@ -99,9 +109,8 @@ use crate::types::request::RequestId;
 
 /// A tower `Layer` that checks a rate limit before each request reaches the service.
 ///
-/// Unless [`key`](Self::key) is set, it limits by the connection's peer address. For axum, that requires the `axum`
-/// feature and `into_make_service_with_connect_info::<SocketAddr>()`. For tonic, it requires the `tonic` feature. Other
-/// servers must insert a [`Peer`](crate::identity::Peer). Cloning is cheap, and all clones share the client.
+/// It needs a [`key`](Self::key), and panics when it wraps a service without one. To limit by address, name your proxies with
+/// [`ClientIp::trusted`], or say that there are none with [`ClientIp::peer`]. Cloning is cheap, and all clones share the client.
 ///
 /// ```
 /// use http::{Request, Response, StatusCode};
@@ -149,7 +158,9 @@ impl RateLimitLayer {
     /// ```
     #[must_use]
     pub fn key(self, key: impl Identify) -> Self {
-        self.with(|rules| (rules.first.key, rules.first.late_key) = (Arc::new(key), Arc::default()))
+        self.with(|rules| {
+            (rules.first.key, rules.first.late_key, rules.has_key) = (Arc::new(key), Arc::default(), true)
+        })
     }
 
     /// Chooses the policy for each request, for example by the customer's plan. If `choose` returns `None`, the policy
@@ -219,36 +230,39 @@ impl RateLimitLayer {
         self.with(|rules| rules.last_mut().only_if = Some(Arc::new(applies)))
     }
 
-    /// Charges the requests for which `id` returns the same [`RequestId`] only once. A request for which it returns `None`
-    /// is always charged, and so is one whose earlier charge was refunded.
+    /// Bills the requests that have the same [`RequestId`], method, target and body only once. A request for which `id` returns
+    /// `None` is always charged, and so is one whose earlier charge was refunded. If any limit is billed, the others count every
+    /// repeat.
     ///
-    /// A repeat is allowed without a charge, so a visitor who chooses the ID could be served for free. The handler must
-    /// look at [`replayed`](crate::Decision::replayed), and return the result that it has stored for the ID if there is one.
-    /// Put the method and the path in the ID, or the same key at a second route is a repeat too. An ID that comes again with
-    /// other costs gets status 422. A long one is hashed, and so is one that looks like an ID that the layer derives. Keep
-    /// concurrency limits in another layer.
+    /// The handler must return the result that it has stored under [`Decided::request_id`], if there is one, or a repeat gets its
+    /// work for free. An ID that comes again with other costs gets status 422.
+    ///
+    /// The layer reads the body of a request with an ID before the check: axum's up to a `DefaultBodyLimit` outside this layer,
+    /// and tonic's up to 4 MiB. A larger one gets 413. Any other body, or a stream in both directions, needs a [`BodyDigest`].
     ///
     /// ```
     /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
-    /// #[derive(Clone)]
-    /// struct OrderId(String);
-    /// let layer = layer.request_id(|request| Some(request.extensions.get::<OrderId>()?.0.clone()));
+    /// let layer = layer.request_id(|request| Some(request.headers.get("idempotency-key")?.to_str().ok()?.to_owned()));
     /// # }
     /// ```
     #[must_use]
     pub fn request_id<I: Into<RequestId>>(self, id: impl Fn(&Parts) -> Option<I> + Send + Sync + 'static) -> Self {
-        self.with(|rules| rules.request_id = Some(Arc::new(move |request| id(request)?.into().escaped())))
+        self.with(|rules| {
+            rules.request_id =
+                Some(Arc::new(move |request| id(request).map(Into::into).filter(|id| !id.text.is_empty())))
+        })
     }
 
-    /// Refunds the requests whose status `is_refunded` selects, in the background. By default every status is billed, except
-    /// that of a [replay](Self::request_id) from 400 up. With this method, a replay's 404 and 410 follow it too.
+    /// Also refunds the requests whose status `is_refunded` selects, in the background: their [billed limits](self#billed-limits),
+    /// or all limits if none is billed. A [replay](Self::request_id) from 400 up is always free, but with this method its 404 and
+    /// 410 follow `is_refunded`.
     ///
     /// An error or a panic of the service counts as 500, and so does a body that fails before its first chunk. A gRPC status
     /// counts as its HTTP equivalent. Put a timeout layer inside this one, so that its response counts too.
     ///
     /// ```
     /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
-    /// let layer = layer.refund_on(|status| status.is_server_error() || status == 408);
+    /// let layer = layer.refund_on(|status| status.is_client_error());
     /// # }
     /// ```
     #[must_use]
@@ -406,7 +420,7 @@ impl RateLimitLayer {
     /// [`Check::on_unavailable`](crate::Check::on_unavailable).
     #[must_use]
     pub fn on_unavailable(self, fallback: Fallback) -> Self {
-        self.with(|rules| rules.on_unavailable = Some(fallback))
+        self.with(|rules| rules.terms.on_unavailable = Some(fallback))
     }
 
     /// Enables shadow mode, which shows what a limit would do: the layer checks and charges, but rejects nothing.
@@ -415,7 +429,7 @@ impl RateLimitLayer {
     /// the [cause](crate::Decision::cause).
     #[must_use]
     pub fn shadow(self, shadow: bool) -> Self {
-        self.with(|rules| rules.shadow = shadow)
+        self.with(|rules| rules.terms.shadow = shadow)
     }
 
     /// Sets whether the layer waits for the `delay` of a leaky bucket's grant before it calls the service. The default
@@ -429,7 +443,7 @@ impl RateLimitLayer {
     /// delay. Choose a value that callers are willing to wait.
     #[must_use]
     pub fn max_delay(self, delay: Duration) -> Self {
-        self.with(|rules| rules.max_delay = Some(delay))
+        self.with(|rules| rules.terms.max_delay = Some(delay))
     }
 
     /// Sets how long to wait for a decision. The default is the client's deadline.
@@ -441,19 +455,20 @@ impl RateLimitLayer {
         self.with(|rules| rules.set_deadline(deadline))
     }
 
-    /// Turns this layer into one that checks only the requests that no inner layer has checked or skipped. Put it outside your
-    /// authentication, with a limit per address, so that wrong credentials and unknown paths are limited too.
+    /// Turns this layer into one that guards every route, and authentication itself. Put it outside your authentication, with a
+    /// limit per address.
     ///
-    /// The check is made once the service has responded. A rejection replaces a status from 400 up, a refusal in gRPC, and
-    /// any response to `GET` or `HEAD`. Any other response is kept, because its work may be done. A CORS preflight that
-    /// succeeds is not charged.
+    /// Its limits join the check of the first inner layer, so a request that is denied there costs its address nothing. Any other
+    /// request is charged in the background when its response starts, if necessary as a debt. Only a CORS preflight is free.
     ///
-    /// Give the inner layer this layer's policy too. Otherwise a right token passes where a wrong one gets 429, which is logged.
+    /// A process passes at most 8 requests of one address before it has charged them, and none once it has seen that fewer units
+    /// are left. It checks the others first. So an address exceeds its limit by at most 8 requests for each process.
     ///
     /// ```
     /// # fn f(client: quorate_client::Client) {
+    /// use quorate_client::identity::ClientIp;
     /// use quorate_client::layer::RateLimitLayer;
-    /// let refused = RateLimitLayer::new(client, "per-address").skip(|it| it.uri.path() == "/health").if_unchecked();
+    /// let guard = RateLimitLayer::new(client, "per-address").key(ClientIp::peer()).if_unchecked();
     /// # }
     /// ```
     #[must_use]
@@ -471,6 +486,7 @@ impl<S> Layer<S> for RateLimitLayer {
     type Service = RateLimit<S>;
 
     fn layer(&self, inner: S) -> RateLimit<S> {
+        self.rules.assert_has_key();
         RateLimit::new(inner, self.rules.clone())
     }
 }

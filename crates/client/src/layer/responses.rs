@@ -14,6 +14,7 @@ use serde::Serialize;
 
 use super::dialect::{Dialect, add_headers, retry_seconds, wait};
 use super::rejection::Rejection;
+use super::request_body::Unread;
 use super::windows::Window;
 use crate::caps;
 use crate::error::{Error, ErrorKind};
@@ -188,6 +189,17 @@ pub(super) fn above_max(policies: Vec<&str>) -> Rejection<'_> {
 
 pub(super) fn missing_key(request: &Parts, policy: &str) -> Response<Bytes> {
     write(request, &no_key(policy), &[])
+}
+
+/// Refuses a request with an ID whose body could not be read.
+pub(super) fn unread_body(request: &Parts, why: Unread) -> Response<Bytes> {
+    let (status, detail) = match why {
+        Unread::UnknownType => return misconfigured(request),
+        Unread::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "the body is too large for a request with an ID"),
+        Unread::Broken => (StatusCode::BAD_REQUEST, "the body of the request could not be read"),
+    };
+    let detail = detail.to_owned();
+    write(request, &Rejection { status, detail, policies: Vec::new(), denial: None, retry_after: None }, &[])
 }
 
 pub(super) fn id_reused(request: &Parts) -> Response<Bytes> {

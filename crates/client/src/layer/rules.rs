@@ -1,5 +1,6 @@
 //! A layer's configuration, and the check that it makes for each request.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,26 +9,27 @@ use http::{Response, StatusCode};
 use quorate_core::{Floor, Mode, PolicyDef, PolicyVersion};
 use tokio::time::Instant;
 
+use super::admission::{self, Admission, Terms, Ticket};
 use super::cost::RequestCost;
 use super::decided::Decided;
 use super::dialect::{Dialect, add_headers};
 use super::late_key::LateKey;
 use super::missing_key::MissingKey;
+use super::request_body::{self, Unread};
 use super::responses::{self, Denied, NoDecision};
-use super::seen::{Seen, mark};
+use super::status::Refusal;
 use super::windows;
-use crate::calls::check::Check;
 use crate::client::Client;
 use crate::dispatch::auto_refund::RefundGuard;
-use crate::dispatch::permits::{HeldPermits, Stopwatch};
+use crate::dispatch::permits::HeldPermits;
 use crate::dispatch::response_timeout;
 use crate::error::{Error, ErrorKind};
 use crate::identity::{Identify, NO_PEER_ADVICE, Parts, bound_key};
-use crate::local::fallback::{Fallback, fail_open_decision};
+use crate::local::fallback::fail_open_decision;
 use crate::telemetry::log_sampler::LogSampler;
 use crate::transport::wall;
 use crate::types::charge::Charge;
-use crate::types::check_spec::{CheckSpec, Limit, limit};
+use crate::types::check_spec::{Limit, limit};
 use crate::types::decision::{Decision, LimitDecision};
 use crate::types::request::RequestId;
 
@@ -71,13 +73,21 @@ impl Rule {
             late_key: Arc::default(),
         }
     }
+
+    /// Returns whether [`MissingKey`] decides about a request without this key. A server that hides the peer address would
+    /// otherwise switch the limit off for all requests.
+    fn is_optional(&self, request: &Parts) -> bool {
+        !self.key.is_ambiguous(request) && self.key.lacks(request).as_deref() != Some(NO_PEER_ADVICE)
+    }
 }
 
 #[derive(Clone)]
 pub(super) struct Rules {
-    client: Client,
+    pub(super) client: Client,
     pub(super) skips: Vec<Arc<Predicate>>,
     pub(super) first: Rule,
+    /// Whether the application has chosen the key of `first`.
+    pub(super) has_key: bool,
     /// Returns the policy that replaces that of `first` for a request.
     pub(super) choose_policy: Option<Arc<ChoosePolicy>>,
     pub(super) others: Vec<Rule>,
@@ -90,11 +100,8 @@ pub(super) struct Rules {
     pub(super) on_denied: Option<Arc<OnDenied>>,
     pub(super) on_no_decision: Option<Arc<OnNoDecision>>,
     pub(super) on_missing_key: Option<Arc<OnMissingKey>>,
-    pub(super) on_unavailable: Option<Fallback>,
-    pub(super) shadow: bool,
     pub(super) wait_turn: bool,
-    pub(super) max_delay: Option<Duration>,
-    deadline: Option<Duration>,
+    pub(super) terms: Terms,
     /// Limits how often requests without a key are logged.
     missing_key_log: Arc<LogSampler>,
     /// Limits how often requests without a decision are logged.
@@ -109,11 +116,20 @@ pub(super) enum Verdict {
     Reject(Response<Bytes>),
 }
 
+/// The request extension with the tickets of the layers before authentication.
+#[derive(Clone, Default)]
+pub(super) struct Tickets(pub(super) Vec<Ticket>);
+
+fn reject(mut response: Response<Bytes>) -> Verdict {
+    response.extensions_mut().insert(Refusal);
+    Verdict::Reject(response)
+}
+
 /// Forwards a request that has no decision. A placeholder is inserted so that the service finds neither a missing
 /// extension nor another layer's decision.
 fn pass_undecided(why: Error) -> Verdict {
     let decision = Decision { degraded: true, cause: Some(why), ..fail_open_decision(PolicyVersion::default()) };
-    Verdict::Pass(Some((Decided::new(decision), Duration::ZERO)), None)
+    Verdict::Pass(Some((Decided::new(decision, false, None), Duration::ZERO)), None)
 }
 
 /// Forwards a skipped request. An outer layer's decision stays, because the handler may have to act on its replay or delay.
@@ -130,6 +146,7 @@ impl Rules {
             client,
             skips: Vec::new(),
             first,
+            has_key: false,
             choose_policy: None,
             others: Vec::new(),
             cost: Arc::new(1),
@@ -141,11 +158,8 @@ impl Rules {
             on_denied: None,
             on_no_decision: None,
             on_missing_key: None,
-            on_unavailable: None,
-            shadow: false,
             wait_turn: true,
-            max_delay: None,
-            deadline: None,
+            terms: Terms::default(),
             missing_key_log: Arc::default(),
             no_decision_log: Arc::default(),
         }
@@ -155,7 +169,7 @@ impl Rules {
     /// they would treat these requests as background work that prefers to wait.
     pub(super) fn set_deadline(&mut self, deadline: Duration) {
         self.client.dispatcher.engine.slow_call_threshold.raise(response_timeout(deadline));
-        self.deadline = Some(deadline);
+        self.terms.deadline = Some(deadline);
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Rule> {
@@ -172,65 +186,88 @@ impl Rules {
         self.others.last_mut().unwrap_or(&mut self.first)
     }
 
-    pub(super) fn is_skipped(&self, request: &Parts) -> bool {
+    /// Stops a service whose callers would all count under the address of its proxy.
+    pub(super) fn assert_has_key(&self) {
+        assert!(
+            self.has_key,
+            "the RateLimitLayer of the policy {} has no key; to limit by address, add \
+             `.key(ClientIp::trusted([\"10.0.0.0/8\"])?)` with the networks of your proxies, or `.key(ClientIp::peer())` if \
+             there are none",
+            self.first.policy
+        );
+    }
+
+    fn is_skipped(&self, request: &Parts) -> bool {
         self.skips.iter().any(|skip| skip(request))
     }
 
-    /// Checks all limits that apply to the request.
-    pub(super) async fn check_request(&self, request: &Parts) -> Verdict {
-        if self.is_skipped(request) {
-            mark(request, |_| Seen::Skipped);
-            return pass_skipped(request);
-        }
-        let chosen = self.choose_policy.as_ref().and_then(|choose| choose(request));
-        let first = chosen.as_deref().unwrap_or(&self.first.policy);
-        let mut spec = CheckSpec { shadow: self.shadow, ..CheckSpec::default() };
-        spec.limits.reserve_exact(1 + self.others.len());
+    /// Returns the limits that apply to the request, or else the verdict that needs no check.
+    fn limits<'a>(&'a self, first: &'a str, request: &Parts) -> Result<Vec<Limit<'a>>, Box<Verdict>> {
+        // A ticket usually adds one.
+        let mut limits = Vec::with_capacity(2 + self.others.len());
         let mut is_shadowed = false;
         for (policy, rule) in self.named(first) {
             if rule.only_if.as_ref().is_some_and(|applies| !applies(request)) {
                 continue;
             }
             match self.limit(policy, rule, request) {
-                Some(limit) => spec.limits.push(limit),
-                None if self.missing == MissingKey::Skip && !rule.key.is_ambiguous(request) => {}
-                None if self.shadow || self.is_unenforced(policy) => is_shadowed = true,
-                None => return self.reject_missing_key(request, policy),
+                Some(limit) => limits.push(limit),
+                None if self.missing == MissingKey::Skip && rule.is_optional(request) => {}
+                None if self.terms.shadow || self.is_unenforced(policy) => is_shadowed = true,
+                None => return Err(Box::new(self.reject_missing_key(request, policy))),
             }
         }
-        if spec.limits.is_empty() {
-            return if is_shadowed { pass_undecided(Error::invalid(NO_KEY)) } else { Verdict::Pass(None, None) };
+        match (limits.is_empty(), is_shadowed) {
+            (true, true) => Err(Box::new(pass_undecided(Error::invalid(NO_KEY)))),
+            (true, false) => Err(Box::new(Verdict::Pass(None, None))),
+            (false, _) => Ok(limits),
         }
-        if !self.shadow {
-            mark(request, |outer| {
-                let has_policy = outer.is_none_or(|outer| spec.limits.iter().any(|limit| limit.policy == outer));
-                if has_policy { Seen::Covered } else { Seen::WithoutPolicy }
-            });
+    }
+
+    /// Checks all limits that apply to the request, and those of the layers before authentication.
+    pub(super) async fn check_request(&self, request: &Parts, body: &mut (dyn Any + Send)) -> Verdict {
+        if self.is_skipped(request) {
+            return pass_skipped(request);
         }
-        let mut check = Check::new(&self.client.dispatcher, spec);
-        if !self.shadow {
-            check = check.refund_if_late();
-        }
-        if let Some(id) = self.request_id.as_ref().and_then(|choose| choose(request)) {
-            check = check.request_id(id.for_middleware());
-        }
-        if let Some(delay) = self.max_delay {
-            check = check.max_delay(delay);
-        }
-        if let Some(deadline) = self.deadline {
-            check = check.deadline(deadline);
-        }
-        if let Some(fallback) = self.on_unavailable {
-            check = check.on_unavailable(fallback);
-        }
-        let verdict = match check.await {
-            Ok(decision) => self.handle_decision(request, first, decision),
-            Err(error) => self.handle_error(request, first, error),
+        let chosen = self.choose_policy.as_ref().and_then(|choose| choose(request));
+        let first = chosen.as_deref().unwrap_or(&self.first.policy);
+        let limits = match self.limits(first, request) {
+            Ok(limits) => limits,
+            Err(verdict) => return *verdict,
         };
-        if let Verdict::Reject(_) = verdict {
-            mark(request, |_| Seen::Covered);
+        let mut id = None;
+        if let Some(supplied) = self.request_id.as_ref().and_then(|choose| choose(request)) {
+            match Box::pin(request_body::bind(supplied, request, body)).await {
+                Ok(bound) => id = Some(bound),
+                Err(why) => return self.reject_unread_body(request, why),
+            }
         }
-        verdict
+        let text = id.as_ref().map(|id| Arc::clone(&id.text));
+        let tickets = request.extensions.get::<Tickets>().map_or(&[][..], |tickets| &tickets.0);
+        match admission::admit(&self.client, limits, id, tickets, &self.terms).await {
+            Ok(admission) => self.handle_admission(request, first, admission, text),
+            Err(error) => self.handle_error(request, first, error),
+        }
+    }
+
+    /// Passes the request with a ticket, unless its caller is over the limit. The verdict has a decision only if it was checked.
+    pub(super) async fn guard_request(&self, request: &Parts) -> (Verdict, Option<Ticket>) {
+        if self.is_skipped(request) {
+            return (Verdict::Pass(None, None), None);
+        }
+        let chosen = self.choose_policy.as_ref().and_then(|choose| choose(request));
+        let first = chosen.as_deref().unwrap_or(&self.first.policy);
+        let limits = match self.limits(first, request) {
+            Ok(limits) => limits,
+            Err(verdict) => return (*verdict, None),
+        };
+        if let Some(ticket) = admission::defer(&self.client, &limits, &self.terms) {
+            return (Verdict::Pass(None, None), Some(ticket));
+        }
+        match Box::pin(admission::prepay(&self.client, &limits, &self.terms)).await {
+            Ok((admission, ticket)) => (self.handle_admission(request, first, admission, None), ticket),
+            Err(error) => (self.handle_error(request, first, error), None),
+        }
     }
 
     /// Returns the limit to check for `rule`, or `None` if the request has no usable key.
@@ -241,7 +278,7 @@ impl Rules {
             None => self.log_missing_key(request, rule),
         }
         let key = match key {
-            None if self.missing == MissingKey::Anonymous && !rule.key.is_ambiguous(request) => {
+            None if self.missing == MissingKey::Anonymous && rule.is_optional(request) => {
                 MissingKey::ANONYMOUS_KEY.to_owned()
             }
             key => key?,
@@ -285,31 +322,42 @@ impl Rules {
 
     fn reject_missing_key(&self, request: &Parts, policy: &str) -> Verdict {
         let response = responses::missing_key(request, policy);
-        Verdict::Reject(match &self.on_missing_key {
+        reject(match &self.on_missing_key {
             Some(customize) => customize(request, response),
             None => response,
         })
     }
 
-    fn handle_decision(&self, request: &Parts, first: &str, mut decision: Decision) -> Verdict {
-        if decision.allowed || self.shadow {
+    fn reject_unread_body(&self, request: &Parts, why: Unread) -> Verdict {
+        if why == Unread::UnknownType && self.no_decision_log.sample(Instant::now()).is_some() {
+            tracing::error!(
+                policy = &*self.first.policy,
+                "the rate limit layer is misconfigured: it cannot read the body of a request with an ID; insert a \
+                 BodyDigest into the request's extensions"
+            );
+        }
+        reject(responses::unread_body(request, why))
+    }
+
+    fn handle_admission(&self, request: &Parts, first: &str, admission: Admission, id: Option<Arc<str>>) -> Verdict {
+        let Admission { mut decision, is_billed, permits } = admission;
+        if decision.allowed || self.terms.shadow {
             if !decision.allowed {
                 tracing::debug!(policy = first, "shadow mode passed a request that a limit denied");
             }
             // Take the delay out of the decision, so that the service does not wait for it a second time.
-            let wait = if self.wait_turn && !self.shadow { decision.delay.take() } else { None };
-            let dispatcher = &self.client.dispatcher;
-            let permits = HeldPermits::take(dispatcher, &mut decision, || Stopwatch::start(dispatcher)).map(Box::new);
-            return Verdict::Pass(Some((Decided::new(decision), wait.unwrap_or_default())), permits);
+            let wait = if self.wait_turn && !self.terms.shadow { decision.delay.take() } else { None };
+            let decided = Decided::new(decision, is_billed, id);
+            return Verdict::Pass(Some((decided, wait.unwrap_or_default())), permits.map(Box::new));
         }
-        let decided = Decided::new(decision);
+        let decided = Decided::new(decision, is_billed, id);
         let mut response = responses::denied(request, &decided, &self.dialects);
         self.add_headers(&decided, &mut response);
         if let Some(customize) = &self.on_denied {
             response = customize(&Denied { request, decision: &decided }, response);
         }
         response.extensions_mut().insert(decided);
-        Verdict::Reject(response)
+        reject(response)
     }
 
     fn handle_error(&self, request: &Parts, first: &str, error: Error) -> Verdict {
@@ -327,11 +375,11 @@ impl Rules {
                 tracing::warn!(policy, %error, before, "a request got no rate limit decision");
             }
         }
-        if self.shadow {
+        if self.terms.shadow {
             return pass_undecided(error);
         }
         if is_misconfigured {
-            return Verdict::Reject(responses::misconfigured(request));
+            return reject(responses::misconfigured(request));
         }
         let mut response = match error.kind() {
             CostAboveMax => {
@@ -345,12 +393,12 @@ impl Rules {
         if let Some(customize) = &self.on_no_decision {
             response = customize(&NoDecision { request, error: &error }, response);
         }
-        Verdict::Reject(response)
+        reject(response)
     }
 
     /// Adds the rate limit headers for a decision to the response.
     pub(super) fn add_headers<B>(&self, decided: &Decided, response: &mut Response<B>) {
-        if self.shadow || self.dialects.is_empty() {
+        if self.terms.shadow || self.dialects.is_empty() {
             return;
         }
         let window = |limit: &LimitDecision| windows::look_up(&self.client, limit, decided.aged_by);

@@ -68,8 +68,8 @@ where
         let mut inner = std::mem::replace(&mut self.inner, clone);
         let rules = self.rules.clone();
         ResponseFuture(Box::pin(async move {
-            let (mut parts, body) = request.into_parts();
-            let (passed, permits) = match rules.check_request(&parts).await {
+            let (mut parts, mut body) = request.into_parts();
+            let (passed, permits) = match rules.check_request(&parts, &mut body).await {
                 Verdict::Pass(passed, permits) => (passed, permits),
                 Verdict::Reject(response) => return Ok(response.map(ResponseBody::rejected)),
             };
@@ -85,9 +85,12 @@ where
                 }
             }
             let mut bill = passed.as_ref().and_then(|(decided, _)| Bill::open(&rules, decided));
+            let is_preflight = bill.is_some() && status::is_preflight(&parts);
             let result = inner.call(Request::from_parts(parts, body)).await;
-            if let Some(bill) = &mut bill {
-                bill.end_with(result.as_ref().map_or(StatusCode::INTERNAL_SERVER_ERROR, status::of_response));
+            match (&mut bill, &result) {
+                (Some(bill), Ok(response)) => bill.respond(response, is_preflight),
+                (Some(bill), Err(_)) => bill.end_with(StatusCode::INTERNAL_SERVER_ERROR),
+                (None, _) => {}
             }
             let mut response = result?;
             if let Some((decided, _)) = &passed {

@@ -1,6 +1,33 @@
 //! Reads how a response has ended. A gRPC error has the HTTP status 200, so its own status counts instead.
 
-use http::{HeaderMap, Response, StatusCode};
+use http::header::{ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, COOKIE, ORIGIN};
+use http::{HeaderMap, Method, Response, StatusCode};
+
+use crate::identity::Parts;
+
+/// The response extension of a limiter's refusal.
+#[derive(Clone, Copy)]
+pub(super) struct Refusal;
+
+pub(super) fn is_refusal<B>(response: &Response<B>) -> bool {
+    response.extensions().get::<Refusal>().is_some()
+}
+
+/// Returns whether `request` is a CORS preflight. A browser sends those without credentials.
+pub(super) fn is_preflight(request: &Parts) -> bool {
+    let has = |name| request.headers.contains_key(name);
+    request.method == Method::OPTIONS
+        && has(ORIGIN)
+        && has(ACCESS_CONTROL_REQUEST_METHOD)
+        && !has(AUTHORIZATION)
+        && !has(COOKIE)
+}
+
+/// Returns whether `response` is that of CORS middleware to a preflight.
+pub(super) fn allows_preflight<B>(response: &Response<B>) -> bool {
+    response.status().is_success()
+        && response.headers().keys().any(|name| name.as_str().starts_with("access-control-allow-"))
+}
 
 /// Returns the status of `response`, or the HTTP equivalent of its gRPC error.
 pub(super) fn of_response<B>(response: &Response<B>) -> StatusCode {

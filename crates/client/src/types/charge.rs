@@ -44,6 +44,22 @@ pub(crate) enum StoredCharge {
     Unrefundable,
 }
 
+impl StoredCharge {
+    /// Returns the limits of the call. A handle does not show them.
+    pub(crate) fn limits(&self) -> &[v1::CallerLimit] {
+        use v1::give_up_request::Call;
+        match self {
+            StoredCharge::Check(check) | StoredCharge::Hold(v1::GiveUpRequest { call: Some(Call::Check(check)) }) => {
+                check.call.as_ref().map_or(&[], |call| &call.limits)
+            }
+            StoredCharge::Hold(v1::GiveUpRequest { call: Some(Call::Reserve(reserve)) }) => {
+                reserve.call.as_ref().map_or(&[], |call| &call.limits)
+            }
+            _ => &[],
+        }
+    }
+}
+
 /// The limits that one shard charged in one command.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardCharge {
@@ -92,7 +108,8 @@ impl Charge {
         if decision.stored.is_some() {
             return Some(Charge { parts: Vec::new(), stored: decision.stored.clone() });
         }
-        Charge::of(decision.limits.iter().enumerate().filter(|(at, _)| !decision.is_held(*at)).map(|(_, one)| one))
+        let is_refundable = |at: usize| ((decision.held | decision.kept) >> at) & 1 == 0;
+        Charge::of(decision.limits.iter().enumerate().filter(|(at, _)| is_refundable(*at)).map(|(_, one)| one))
     }
 
     /// Returns the charge of those `limits` that were charged, if there are any.

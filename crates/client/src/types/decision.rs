@@ -156,6 +156,8 @@ pub struct Decision {
     pub(crate) charge_taken: bool,
     /// One bit for each of `limits` whose charge belongs to a [`Permit`](crate::Permit), and not to the decision.
     pub(crate) held: u16,
+    /// One bit for each of `limits` that stays charged if middleware or its handler refunds the request.
+    pub(crate) kept: u16,
     /// For a cached denial, the time that has been subtracted from its waits.
     #[cfg_attr(not(feature = "tower"), allow(dead_code, reason = "only the layer's headers need it"))]
     pub(crate) aged_by: Duration,

@@ -111,6 +111,12 @@ impl RequestId {
         RequestId { identity: Identity::Key, ..RequestId::new(key) }
     }
 
+    /// Returns the ID's text.
+    #[doc(hidden)]
+    pub fn as_str(&self) -> &str {
+        &self.text
+    }
+
     /// Creates an ID without a text.
     pub(crate) fn without_text(identity: Identity) -> RequestId {
         RequestId { identity, ..RequestId::new("") }
@@ -172,34 +178,16 @@ impl RequestId {
         let attempt = self.identity.forwarded_attempt();
         v1::RequestId { id: text.to_owned(), ttl_us: self.ttl.map(micros), retry, attempt }
     }
-
-    /// Returns the ID to send for text that a visitor has chosen, or `None` if that is empty. Different texts get different
-    /// IDs, and none is a successor: text that is too long, or looks like a derived ID, is replaced by its hash.
-    #[cfg(feature = "tower")]
-    pub(crate) fn escaped(self) -> Option<Self> {
-        if quorate_core::planted!(SuppliedIdReachesSuccessor) && self.text.starts_with("after:") {
-            return Some(self);
-        }
-        if quorate_core::planted!(SuppliedIdReachesHash) && self.text.starts_with("sha256:") {
-            return Some(self);
-        }
-        let hash = self.text.strip_prefix("after:").or(self.text.strip_prefix("sha256:")).unwrap_or_default();
-        let is_derived = hash.len() == 64 && hash.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
-        match self.text.len() {
-            0 => None,
-            1..=quorate_proto::IDEMPOTENCY_KEY_BYTES if !is_derived => Some(self),
-            _ => Some(RequestId { text: hashed("sha256", &self.text), ..self }),
-        }
-    }
 }
 
 /// Returns the ID that follows `text` once its stored answer will never charge anything. All languages derive the same one.
 pub(crate) fn successor(text: &str) -> Arc<str> {
-    hashed("after", text)
+    prefixed("after", &Sha256::digest(text.as_bytes()))
 }
 
-fn hashed(prefix: &str, text: &str) -> Arc<str> {
-    let hash: String = Sha256::digest(text.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
+/// Returns `prefix`, a colon, and `hash` in hexadecimal.
+pub(crate) fn prefixed(prefix: &str, hash: &[u8]) -> Arc<str> {
+    let hash: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{prefix}:{hash}").into()
 }
 
@@ -282,27 +270,5 @@ mod tests {
     #[test]
     fn successor_is_the_documented_hash() {
         assert_eq!(&*successor("abc"), "after:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
-    }
-
-    #[cfg(feature = "tower")]
-    proptest::proptest! {
-        #![proptest_config(proptest::test_runner::Config::with_cases(32))]
-
-        /// The customer also supplies every ID that the middleware has derived from its earlier ones.
-        #[test]
-        fn different_supplied_ids_never_meet(
-            mut supplied in proptest::collection::vec("(after:|sha256:)?([0-9a-f]{63,65}|.{1,300})", 1..4),
-        ) {
-            let mut owners = std::collections::HashMap::new();
-            for at in 0..200 {
-                let mut id = RequestId::new(&supplied[at]).escaped().unwrap();
-                for _ in 0..64 {
-                    let owner = owners.entry(Arc::clone(&id.text)).or_insert_with(|| supplied[at].clone());
-                    proptest::prop_assert_eq!(&*owner, &supplied[at], "both reach {}", id.text);
-                    supplied.push(id.text.to_string());
-                    id.text = successor(&id.text);
-                }
-            }
-        }
     }
 }

@@ -227,12 +227,18 @@ fn prefix_length_groups_neighboring_addresses() {
 
 #[test]
 fn trusted_networks_are_validated() {
-    for good in ["10.0.0.0/8", "10.1.2.3/8", "::1", "::1/128", "192.0.2.1", " fd00::/8 ", "0.0.0.0/0"] {
+    for good in ["10.0.0.0/8", "10.1.2.3/8", "::1", "::1/128", "192.0.2.1", " fd00::/8 "] {
         assert!(ClientIp::trusted([good]).is_ok(), "{good}");
     }
     for bad in ["", "10.0.0.0/33", "10.0.0/8", "localhost", "10.0.0.0-10.0.0.9", "fd00::/129", "fd00::1:50123", "*"] {
         let error = ClientIp::trusted([bad]).unwrap_err().to_string();
         assert!(error.contains(&format!("{bad:?}")) && error.contains("10.0.0.0/8"), "{error}");
+    }
+    for everyone in ["0.0.0.0/0", "::/0", "::ffff:0.0.0.0/96"] {
+        assert!(
+            ClientIp::trusted([everyone]).unwrap_err().to_string().contains("choose its own address"),
+            "{everyone}"
+        );
     }
     let many = (0..257).map(|i| format!("10.0.{}.{}", i / 256, i % 256));
     assert!(ClientIp::trusted(many).unwrap_err().to_string().contains("256"));

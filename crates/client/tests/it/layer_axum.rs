@@ -131,7 +131,8 @@ async fn mocked_peer_is_the_key() {
     let fake = Fake::new(1);
     let peer = axum::extract::connect_info::MockConnectInfo(SocketAddr::from(([192, 0, 2, 1], 80)));
     let key = |decided: Decided| async move { decided.limits[0].key.clone() };
-    let app = Router::new().route("/", get(key)).layer(RateLimitLayer::new(fake.connect().await, "ten")).layer(peer);
+    let limit = RateLimitLayer::new(fake.connect().await, "ten").key(quorate_client::identity::ClientIp::peer());
+    let app = Router::new().route("/", get(key)).layer(limit).layer(peer);
     let response = tower::ServiceExt::oneshot(app, Request::new(axum::body::Body::empty())).await.unwrap();
     assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "192.0.2.1");
 }

@@ -11,7 +11,9 @@ use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use quorate_client::Client;
 use quorate_client::identity::Parts;
+use quorate_client::layer::admission::order_id;
 use quorate_client::layer::{Decided, RateLimitLayer};
+use quorate_client::testing::FakeCluster;
 use tokio::time::{sleep, timeout};
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
@@ -99,7 +101,7 @@ fn billing(client: &Client) -> RateLimitLayer {
     RateLimitLayer::new(client.clone(), "quota").key(|_: &Parts| Some("k".to_owned())).request_id(order)
 }
 
-/// Each ending, and whether it is billed by default, with refunds of 5xx, and with those of canceled requests.
+/// Each ending, and whether a limit that is not billed counts it by default, with refunds of 5xx, and with those of canceled requests.
 const ENDINGS: &[(Ending, [bool; 3])] = &[
     (Ending::Status(200), [true, true, true]),
     (Ending::Status(404), [true, true, true]),
@@ -142,6 +144,21 @@ async fn each_ending_is_billed_as_the_options_say() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn billed_limit_refunds_failures_by_default() {
+    let policy =
+        "policy = [{ name = 'quota', algorithm = 'fixed_window', limit = 5000, window = '9d', record_usage = true }]";
+    for &(ending, [_, is_billed, _]) in ENDINGS {
+        for order in ["", "order-1"] {
+            let cluster = FakeCluster::builder().toml(policy).follow_tokio_time().build().unwrap();
+            let client = cluster.connect().await.unwrap();
+            send(&client, &billing(&client), "", Ending::Status(200)).await;
+            send(&client, &billing(&client), order, ending).await;
+            assert_eq!(used(&cluster, "k"), 1 + u64::from(is_billed), "{ending:?} {order}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn body_that_nobody_reads_is_no_cancellation() {
     let (cluster, client) = start().await;
     let handler = service_fn(|_| async { Ok::<_, &str>(respond(200, &[Chunk::Hang])) });
@@ -178,7 +195,7 @@ async fn replay_that_fails_gives_up_only_its_own_hold() {
 async fn replay_that_finds_nothing_is_billed_if_refunds_by_status_say_so() {
     for (status, billed) in [(404, 1), (410, 1), (409, 0)] {
         let (cluster, client) = start().await;
-        let id = quorate_client::RequestId::new("order-1").for_middleware();
+        let id = order_id("order-1".into(), "GET", b"/", "", b"").for_middleware();
         let first = client.check("quota", "k").request_id(id).refund_if_late().await.unwrap();
         let layer = billing(&client).refund_on(|status| status.is_server_error());
         send(&client, &layer, "order-1", Ending::Status(status)).await;
@@ -195,15 +212,4 @@ async fn order_that_is_served_after_failures_is_billed_once() {
         send(&client, &layer, "order-1", ending).await;
     }
     assert_eq!(used(&cluster, "k"), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn successor_that_a_customer_supplies_is_another_order() {
-    let (cluster, client) = start().await;
-    let layer = billing(&client).refund_on(|status| status.is_server_error());
-    send(&client, &layer, "abc", Ending::Error).await;
-    for order in ["abc", "after:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"] {
-        send(&client, &layer, order, Ending::Status(200)).await;
-    }
-    assert_eq!(used(&cluster, "k"), 2);
 }

@@ -128,6 +128,7 @@ async fn each_service_of_a_server_can_have_a_policy_of_its_own() {
 async fn skipped_health_checks_pass_beyond_the_limit_and_in_an_outage() {
     let fake = Fake::new(3);
     let limit = RateLimitLayer::new(fake.connect().await, "ten")
+        .key(quorate_client::identity::ClientIp::peer())
         .cost(10)
         .skip(|request| request.uri.path().starts_with("/grpc.health.v1.Health/"));
     let (_, health) = tonic_health::server::health_reporter();

@@ -1,109 +1,192 @@
-//! Tests the layer that limits the requests which no inner layer has checked.
+//! Tests the layer that guards every route, and authentication itself.
 
 use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use futures::future::join_all;
 use http::{Request, Response};
 use quorate_client::Client;
-use quorate_client::identity::Everyone;
+use quorate_client::identity::{Everyone, Parts};
 use quorate_client::layer::RateLimitLayer;
 use quorate_client::testing::FakeCluster;
+use tokio::time::{sleep, timeout};
 use tower::{Layer as _, ServiceExt as _, service_fn};
 
+const LIMIT: u64 = 20;
+const MARGIN: u64 = 8;
+const AUTHENTICATION: Duration = Duration::from_millis(5);
 const POLICIES: &str = "policy = [
-    { name = 'address', algorithm = 'fixed_window', limit = 1, window = '1d' },
-    { name = 'wide', algorithm = 'fixed_window', limit = 100, window = '1d' },
-    { name = 'search', algorithm = 'fixed_window', limit = 0, window = '1d' },
+    { name = 'address', algorithm = 'token_bucket', capacity = 20, refill = '1/h' },
+    { name = 'blocking', algorithm = 'token_bucket', capacity = 20, refill = '1/h', block_for = '1d' },
+    { name = 'user', algorithm = 'token_bucket', capacity = 1000, refill = '1/h' },
+    { name = 'spent', algorithm = 'fixed_window', limit = 0, window = '1d' },
 ]";
 
-async fn connect() -> (FakeCluster, Client, RateLimitLayer) {
-    let cluster = FakeCluster::from_toml(POLICIES).unwrap();
-    let client = cluster.connect().await.unwrap();
-    (cluster, client.clone(), RateLimitLayer::new(client, "address").key(Everyone))
+fn start() -> FakeCluster {
+    FakeCluster::builder().toml(POLICIES).shards(3).follow_tokio_time().build().unwrap()
 }
 
-fn request(method: &str, headers: &[&str]) -> Request<()> {
-    let request = Request::builder().method(method).uri("/");
-    headers.iter().fold(request, |request, name| request.header(*name, "x")).body(()).unwrap()
+/// One process of a service. A request reaches the inner layer if it has a header `user`, which names the policy.
+struct Process {
+    guard: RateLimitLayer,
+    inner: RateLimitLayer,
+    /// The number of requests that have passed the guard.
+    passed: Arc<AtomicU64>,
 }
 
-/// Returns the response to `request`, if the service behind `outer` answers with `status` and `headers`.
-async fn respond(outer: &RateLimitLayer, request: Request<()>, status: u16, headers: &[(&str, &str)]) -> Response<()> {
-    let mut response = Response::builder().status(status);
-    for (name, value) in headers {
-        response = response.header(*name, *value);
+impl Process {
+    async fn new(cluster: &FakeCluster, policy: &str) -> Process {
+        let client = cluster.connect_with(Client::builder().deadline(Duration::from_secs(1))).await.unwrap();
+        let by_user = |request: &Parts| Some(request.headers["user"].to_str().unwrap().to_owned());
+        let inner =
+            RateLimitLayer::new(client.clone(), "user").key(|_: &Parts| Some("7".into())).choose_policy(by_user);
+        Process { guard: RateLimitLayer::new(client, policy).key(Everyone), inner, passed: Arc::default() }
     }
-    let mut response = Some(response.body(()).unwrap());
-    let service = service_fn(move |_| std::future::ready(Ok::<_, Infallible>(response.take().unwrap())));
-    outer.clone().if_unchecked().layer(service).oneshot(request).await.unwrap().map(drop)
+
+    async fn send(&self, user: Option<&str>) -> u16 {
+        let (inner, passed) = (self.inner.clone(), Arc::clone(&self.passed));
+        let authenticate = service_fn(move |request: Request<()>| {
+            passed.fetch_add(1, Ordering::Relaxed);
+            let handler = inner.layer(service_fn(async |_: Request<()>| Ok::<_, Infallible>(Response::new(()))));
+            async move {
+                sleep(AUTHENTICATION).await;
+                match request.headers().contains_key("user") {
+                    true => handler.oneshot(request).await.map(|response| response.map(drop)),
+                    false => Ok(Response::builder().status(401).body(()).unwrap()),
+                }
+            }
+        });
+        let request = user.iter().fold(Request::post("/"), |request, user| request.header("user", *user));
+        let service = self.guard.clone().if_unchecked().layer(authenticate);
+        service.oneshot(request.body(()).unwrap()).await.unwrap().status().as_u16()
+    }
+}
+
+async fn left(cluster: &FakeCluster, policy: &str) -> u64 {
+    sleep(Duration::from_secs(2)).await;
+    cluster.remaining(policy, "everyone").unwrap()
 }
 
 #[tokio::test(start_paused = true)]
-async fn denial_replaces_only_responses_without_work() {
-    let cases = [("GET", 401, 429), ("POST", 404, 429), ("POST", 500, 429), ("GET", 200, 429), ("GET", 302, 429)];
-    for (method, status, second) in cases.into_iter().chain([("POST", 201, 201), ("POST", 303, 303)]) {
-        let (cluster, _, outer) = connect().await;
-        assert_eq!(respond(&outer, request(method, &[]), status, &[]).await.status(), status);
-        assert_eq!(cluster.granted("address", "everyone"), 1);
-        assert_eq!(respond(&outer, request(method, &[]), status, &[]).await.status(), second, "{method} {status}");
+async fn wrong_tokens_one_after_another_get_exactly_the_limit() {
+    for policy in ["address", "blocking"] {
+        let cluster = start();
+        let process = Process::new(&cluster, policy).await;
+        for nth in 0..2 * LIMIT {
+            assert_eq!(process.send(None).await, if nth < LIMIT { 401 } else { 429 }, "{policy} {nth}");
+        }
+        assert_eq!(process.send(Some("user")).await, 429);
+        assert_eq!(process.passed.load(Ordering::Relaxed), LIMIT, "{policy}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn denial_hides_the_refusal_and_keeps_cors() {
-    let (_, client, outer) = connect().await;
-    assert!(client.check("address", "everyone").await.unwrap().allowed);
-    let headers = [("www-authenticate", "Bearer"), ("access-control-allow-origin", "*")];
-    let denied = respond(&outer, request("GET", &[]), 401, &headers).await;
-    assert_eq!(denied.headers()["access-control-allow-origin"], "*");
-    assert!(!denied.headers().contains_key("www-authenticate"));
-
-    let mut call = request("POST", &[]);
-    call.headers_mut().insert("content-type", "application/grpc".parse().unwrap());
-    assert_eq!(respond(&outer, call, 200, &[("grpc-status", "16")]).await.headers()["grpc-status"], "8");
+async fn flood_of_four_processes_gets_the_margin_once_and_pays_it_back() {
+    let cluster = start();
+    let processes = join_all((0..4).map(|_| Process::new(&cluster, "address"))).await;
+    let flood = async || {
+        for _ in 0..3 {
+            join_all((0..200).map(|nth| processes[nth % 4].send(None))).await;
+        }
+        processes.iter().map(|process| process.passed.load(Ordering::Relaxed)).sum::<u64>()
+    };
+    assert_eq!(flood().await, LIMIT + 4 * MARGIN);
+    for hour in 1..=4 * MARGIN + 3 {
+        sleep(Duration::from_secs(3_600)).await;
+        assert_eq!(flood().await, LIMIT + hour.max(4 * MARGIN), "after {hour} h");
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_real_preflight_is_free() {
+async fn signed_in_request_makes_one_check_whether_or_not_the_inner_layer_names_the_address() {
+    for is_named in [false, true] {
+        let cluster = start();
+        let mut process = Process::new(&cluster, "address").await;
+        if is_named {
+            process.inner = process.inner.also("address", Everyone);
+        }
+        assert_eq!(process.send(Some("user")).await, 200);
+        assert_eq!((left(&cluster, "address").await, cluster.asked("address", "everyone")), (LIMIT - 1, 1));
+        // Most of these are checked first.
+        let statuses = join_all((1..LIMIT).map(|_| process.send(Some("user")))).await;
+        assert_eq!(statuses, vec![200; LIMIT as usize - 1], "{is_named}");
+        assert_eq!(cluster.granted("address", "everyone"), LIMIT);
+        assert_eq!(process.send(Some("user")).await, 429);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn users_denied_burst_neither_costs_nor_refuses_nor_blocks_a_colleague() {
+    for (policy, used) in [("address", 0), ("address", LIMIT - 2), ("blocking", 0), ("blocking", LIMIT - 2)] {
+        let cluster = start();
+        let process = Process::new(&cluster, policy).await;
+        for _ in 0..used {
+            assert_eq!(process.send(Some("user")).await, 200);
+        }
+        let statuses =
+            join_all((0..=100).map(|nth| process.send(Some(if nth < 100 { "spent" } else { "user" })))).await;
+        assert_eq!((&statuses[..100], statuses[100]), (&[429; 100][..], 200), "{policy} {used}");
+        assert_eq!(left(&cluster, policy).await, LIMIT - used - 1, "{policy} {used}");
+        assert_eq!(process.send(Some("user")).await, 200, "{policy} {used}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_that_an_inner_layer_skips_or_refunds_costs_its_address() {
+    let cluster = start();
+    let mut process = Process::new(&cluster, "address").await;
+    process.inner = process.inner.refund_on(|_| true).skip(|request| request.headers["user"] == "staff");
+    assert_eq!([process.send(Some("staff")).await, process.send(Some("user")).await], [200, 200]);
+    assert_eq!((left(&cluster, "address").await, cluster.remaining("user", "7")), (LIMIT - 2, Some(1_000)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_and_hang_up_are_charged() {
+    let cluster = start();
+    let process = Process::new(&cluster, "address").await;
+    assert!(timeout(AUTHENTICATION / 2, process.send(None)).await.is_err());
+    let failing = process.guard.if_unchecked().layer(service_fn(async |_: Request<()>| Err::<Response<()>, _>("down")));
+    assert_eq!(failing.oneshot(Request::new(())).await.unwrap_err(), "down");
+    assert_eq!(left(&cluster, "address").await, LIMIT - 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn route_without_a_limiter_fails_closed_in_an_outage() {
+    let cluster = start();
+    let process = Process::new(&cluster, "address").await;
+    cluster.set_unavailable(true);
+    assert_eq!(process.send(None).await, 401);
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(process.send(None).await, 503);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_answered_preflight_is_free() {
     let preflight = ["origin", "access-control-request-method"];
     let guess = ["origin", "access-control-request-method", "authorization"];
-    for (headers, status, asked) in [(&preflight[..], 204, 0), (&preflight, 401, 1), (&guess, 204, 1), (&[], 204, 1)] {
-        let (cluster, _, outer) = connect().await;
-        respond(&outer, request("OPTIONS", headers), status, &[]).await;
-        assert_eq!(cluster.asked("address", "everyone"), asked, "{headers:?} {status}");
+    let allow = "access-control-allow-origin";
+    for (headers, status, answer, cost) in [
+        (&preflight[..], 204, allow, 0),
+        (&preflight, 200, "content-type", 1),
+        (&preflight, 401, allow, 1),
+        (&guess, 204, allow, 1),
+        (&[], 204, allow, 1),
+    ] {
+        let cluster = start();
+        let guard = Process::new(&cluster, "address").await.guard.if_unchecked();
+        let service =
+            service_fn(move |_| std::future::ready(Response::builder().status(status).header(answer, "*").body(())));
+        let request = headers.iter().fold(Request::options("/"), |request, name| request.header(*name, "x"));
+        guard.layer(service).oneshot(request.body(()).unwrap()).await.unwrap();
+        assert_eq!(left(&cluster, "address").await, LIMIT - cost, "{headers:?} {status} {answer}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_that_an_inner_layer_has_seen_makes_one_check() {
-    let (cluster, _, outer) = connect().await;
-    let inner = outer.clone().also("search", Everyone).only_if(|it| it.method == "POST").skip(|it| it.method == "HEAD");
-    let handler = service_fn(async |_: Request<()>| Ok::<_, Infallible>(Response::new(())));
-    let service = outer.if_unchecked().layer(inner.layer(handler));
-    for (method, status, left) in [("POST", 429, 1), ("HEAD", 200, 1), ("GET", 200, 0)] {
-        assert_eq!(service.clone().oneshot(request(method, &[])).await.unwrap().status(), status);
-        assert_eq!(cluster.remaining("address", "everyone"), Some(left), "{method}");
-    }
-    assert_eq!(cluster.asked("address", "everyone"), 2);
-}
-
-#[tokio::test(start_paused = true)]
-async fn error_of_the_service_is_charged() {
-    let (cluster, _, outer) = connect().await;
-    let service = outer.if_unchecked().layer(service_fn(async |_: Request<()>| Err::<Response<()>, _>("refused")));
-    assert_eq!(service.oneshot(request("GET", &[])).await.unwrap_err(), "refused");
-    assert_eq!(cluster.granted("address", "everyone"), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn other_layer_before_authentication_does_not_free_wrong_tokens() {
-    for is_skipped in [false, true] {
-        let (cluster, client, outer) = connect().await;
-        let early = RateLimitLayer::new(client, "wide").key(Everyone).skip(move |_| is_skipped);
-        for (status, seen_by_caller, asked) in [(200, 200, 0), (404, 404, 0), (401, 401, 1), (403, 429, 2)] {
-            let handler = service_fn(move |_| std::future::ready(Response::builder().status(status).body(())));
-            let service = outer.clone().if_unchecked().layer(early.layer(handler));
-            assert_eq!(service.oneshot(request("GET", &[])).await.unwrap().status(), seen_by_caller);
-            assert_eq!(cluster.asked("address", "everyone"), asked, "{status}");
-        }
-    }
+#[should_panic(expected = "with the networks of your proxies, or `.key(ClientIp::peer())` if there are none")]
+async fn layer_that_is_not_told_its_proxies_does_not_start() {
+    let guard = RateLimitLayer::new(start().connect().await.unwrap(), "address").if_unchecked();
+    guard.layer(());
 }

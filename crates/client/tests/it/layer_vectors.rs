@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::routing::get;
 use http::{HeaderMap, Request};
 use http_body_util::BodyExt as _;
-use quorate_client::identity::{ClientIp, Everyone, Identify as _, Parts, Peer};
+use quorate_client::identity::{ClientIp, Everyone, Identify as _, Peer, is_private};
 use quorate_client::layer::{Dialect, RateLimitLayer};
 use quorate_client::testing::FakeCluster;
 use serde_json::{Map, Value, json};
@@ -15,7 +15,7 @@ use tower::ServiceExt as _;
 
 const ADDRESSES: &str = include_str!("../../../../tests/vectors/addresses.json");
 const POLICIES: &str = include_str!("../../../../tests/vectors/policies.toml");
-const REQUEST_IDS: &str = include_str!("../../../../tests/vectors/request-ids.json");
+const PRIVATE: &str = include_str!("../../../../tests/vectors/private-addresses.json");
 const STACKED: &str = include_str!("../../../../tests/vectors/stacked-limits.json");
 
 fn strings(list: &Value) -> impl Iterator<Item = &str> {
@@ -103,17 +103,12 @@ async fn run(case: &Value, style: &Value) {
     assert_eq!(body["policies"], case["denied_by"], "{name}");
 }
 
-#[tokio::test]
-async fn supplied_request_ids_are_sent_as_in_the_other_languages() {
-    let policy = "[[policy]]\nname = \"orders\"\nalgorithm = \"sliding_log\"\nlimit = 100\nwindow = \"1h\"";
-    let client = FakeCluster::from_toml(policy).unwrap().connect().await.unwrap();
-    let vectors: Value = serde_json::from_str(REQUEST_IDS).unwrap();
-    for (key, case) in vectors["well_formed"].as_array().unwrap().iter().enumerate() {
-        let [supplied, sent] = ["supplied", "sent"].map(|name| case[name].as_str().unwrap().to_owned());
-        let layer = RateLimitLayer::new(client.clone(), "orders")
-            .key(move |_: &Parts| Some(key.to_string()))
-            .request_id(move |_| Some(supplied.clone()));
-        Router::new().route("/", get(async || ())).layer(layer).oneshot(Request::new(Body::empty())).await.unwrap();
-        assert!(client.check("orders", key.to_string()).request_id(sent).await.unwrap().replayed, "{case}");
+#[test]
+fn private_addresses_are_those_of_the_other_languages() {
+    let vectors: Value = serde_json::from_str(PRIVATE).unwrap();
+    for (kind, expected) in [("private", true), ("public", false)] {
+        for address in strings(&vectors[kind]) {
+            assert_eq!(is_private(address.parse().unwrap()), expected, "{address}");
+        }
     }
 }

@@ -118,7 +118,7 @@ async fn layer_logs_the_cause_of_rejections_once_per_second() {
         layer.layer(service).oneshot(request).await.unwrap().status()
     };
     // The requests have no peer address, as with a misconfigured server.
-    let by_address = RateLimitLayer::new(client.clone(), "one");
+    let by_address = RateLimitLayer::new(client.clone(), "one").key(ClientIp::peer());
     let by_all = RateLimitLayer::new(client.clone(), "one").key(Everyone);
     for _ in 0..5 {
         assert_eq!(ask(&by_address).await, StatusCode::BAD_REQUEST);
@@ -130,10 +130,10 @@ async fn layer_logs_the_cause_of_rejections_once_per_second() {
     };
     assert!(is_of_the_address(&logged), "{logged:?}");
 
-    // Log it even if such requests pass, or the missing limit would go unnoticed.
+    // An optional key does not switch the limit off for such a server.
     for missing in [MissingKey::Skip, MissingKey::Anonymous] {
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!(ask(&by_address.clone().missing_key(missing)).await, StatusCode::OK);
+        assert_eq!(ask(&by_address.clone().missing_key(missing)).await, StatusCode::BAD_REQUEST);
         assert_eq!(log.take("cannot derive a rate limit key").len(), 1, "{missing:?}");
     }
 
@@ -164,8 +164,12 @@ async fn layer_logs_the_cause_of_rejections_once_per_second() {
     let logged = log.take("no rate limit decision");
     assert!(logged.len() == 1 && logged[0].contains("closed") && logged[0].contains("before=4"), "{logged:?}");
 
-    // One request can cause both messages, and each is sampled separately.
-    assert_eq!(ask(&by_address.missing_key(MissingKey::Anonymous)).await, StatusCode::SERVICE_UNAVAILABLE);
+    // Each of the two messages is sampled separately.
+    tokio::time::advance(Duration::from_secs(1)).await;
+    assert_eq!(
+        [ask(&by_address).await, ask(&by_all).await],
+        [StatusCode::BAD_REQUEST, StatusCode::SERVICE_UNAVAILABLE]
+    );
     let logged = log.take(" request");
     let is_logged = |words: &str| logged.iter().any(|line| line.contains(words));
     assert!(is_logged("cannot derive a rate limit key") && is_logged("no rate limit decision"), "{logged:?}");

@@ -28,6 +28,7 @@ mod in_flight;
 mod layer;
 mod layer_axum;
 mod layer_bills;
+mod layer_orders;
 mod layer_plans;
 mod layer_tonic;
 mod layer_unchecked;

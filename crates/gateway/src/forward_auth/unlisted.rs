@@ -7,7 +7,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use quorate_client::identity::{ClientIp, Parts};
+use quorate_client::identity::{ClientIp, Parts, is_private};
 use quorate_http::throttle::Throttle;
 
 const ORIGINAL: &str = "x-original-forwarded-for";
@@ -32,7 +32,7 @@ impl UnlistedProxies {
 /// Returns the client's address if it is private, and has sent a forwarding header that nginx ignored.
 fn unlisted_proxy(request: &Parts, client_ip: &ClientIp) -> Option<IpAddr> {
     let original = request.headers.get(ORIGINAL)?;
-    let client = client_ip.address(request).filter(is_private)?;
+    let client = client_ip.address(request).filter(|client| is_private(*client))?;
     let original = String::from_utf8_lossy(original.as_bytes());
     let is_forwarded = original.split([',', ' ']).any(|entry| address(entry) == Some(client));
     (!is_forwarded).then_some(client)
@@ -41,13 +41,6 @@ fn unlisted_proxy(request: &Parts, client_ip: &ClientIp) -> Option<IpAddr> {
 fn address(entry: &str) -> Option<IpAddr> {
     let address = entry.parse().or_else(|_| entry.parse().map(|socket: SocketAddr| socket.ip()));
     Some(address.ok()?.to_canonical())
-}
-
-fn is_private(address: &IpAddr) -> bool {
-    match address {
-        IpAddr::V4(v4) => v4.is_private() || v4.is_loopback() || v4.is_link_local(),
-        IpAddr::V6(v6) => v6.is_unique_local() || v6.is_loopback() || v6.is_unicast_link_local(),
-    }
 }
 
 #[cfg(test)]

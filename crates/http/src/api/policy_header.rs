@@ -2,6 +2,7 @@
 
 use http::{HeaderName, HeaderValue};
 use quorate_client::Client;
+use quorate_client::layer::admission::can_avoid_block;
 use quorate_core::{Mode, OnUnavailable, PolicyDef};
 
 use super::response::Response;
@@ -12,7 +13,7 @@ const POLICIES: HeaderName = HeaderName::from_static("quorate-policies");
 pub(super) fn add<'a>(client: &Client, policies: impl Iterator<Item = &'a str>, response: &mut Response) {
     let mut text = String::new();
     for name in policies {
-        let Some(item) = client.with_policy(name, |it| [fallback(it), parameter(it)]) else { return };
+        let Some(item) = client.with_policy(name, |it| [fallback(it), parameter(it), blocks(it)]) else { return };
         text.extend([if text.is_empty() { "" } else { ", " }].into_iter().chain(item));
     }
     if let Ok(value) = HeaderValue::try_from(text) {
@@ -34,4 +35,8 @@ fn parameter(policy: &PolicyDef) -> &'static str {
         (_, true) => ";permit",
         _ => "",
     }
+}
+
+fn blocks(policy: &PolicyDef) -> &'static str {
+    if can_avoid_block(policy) { ";blocks" } else { "" }
 }

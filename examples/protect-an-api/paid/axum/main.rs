@@ -5,7 +5,6 @@ mod orders;
 mod reports;
 
 use std::error::Error;
-use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_examples::Shutdown;
@@ -15,7 +14,7 @@ use tokio::net::TcpListener;
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let endpoints = std::env::var("QUORATE_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:7600,7601,7602".into());
-    let client = Client::builder().endpoints([endpoints]).deadline(Duration::from_secs(3)).connect_lazily()?;
+    let client = Client::builder().endpoints([endpoints]).connect_lazily()?;
     let port = std::env::var("PORT").unwrap_or_else(|_| "3000".into());
     let listener = TcpListener::bind(format!("127.0.0.1:{port}")).await?;
     let shutdown = Shutdown::listen()?;

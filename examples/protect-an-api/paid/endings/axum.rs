@@ -14,7 +14,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use axum::http::{StatusCode, request::Parts};
-use axum::middleware::{Next, from_fn};
+use axum::middleware::{Next, from_fn, map_request};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router, routing::post};
 use quorate_client::Client;
@@ -25,7 +25,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 
-use self::orders::{Order, read_order};
+use self::app::{Customer, authenticate};
 
 mod reports {
     use std::sync::atomic::{AtomicU64, Ordering};
@@ -91,6 +91,10 @@ async fn play(
                 }
                 continue;
             }
+            "keep" => {
+                decided.keep_charge();
+                continue;
+            }
             // hyper drops the handler.
             "await hang-up" => {}
             "cancel" => inside.0.notify_one(),
@@ -111,10 +115,13 @@ fn header<'a>(request: &'a Parts, name: &str) -> Option<&'a str> {
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(io::stderr).init();
     let endpoints = std::env::var("QUORATE_ENDPOINTS")?;
-    let deadline = Duration::from_millis(std::env::var("QUORATE_DEADLINE_MS")?.parse()?);
-    let client = Client::builder().endpoints([endpoints]).deadline(deadline).connect_lazily()?;
+    let mut builder = Client::builder().endpoints([endpoints]);
+    if let Ok(milliseconds) = std::env::var("QUORATE_DEADLINE_MS") {
+        builder = builder.deadline(Duration::from_millis(milliseconds.parse()?));
+    }
+    let client = builder.connect_lazily()?;
     let bare = RateLimitLayer::new(client.clone(), "monthly")
-        .key(FromExtension::new(|order: &Order| Some(order.customer.clone())))
+        .key(FromExtension::new(|customer: &Customer| Some(customer.0.clone())))
         .cost(|request: &Parts| header(request, "x-cost").and_then(|cost| cost.parse::<u64>().ok()).unwrap_or(1))
         .request_id(|request| header(request, "idempotency-key").map(str::to_owned));
     let behind = |limiter: RateLimitLayer| post(play).route_layer(from_fn(timeout::<true>)).route_layer(limiter);
@@ -123,7 +130,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .route("/cancelable", behind(app::bill(&client).refund_if_canceled()))
         .route("/bare", behind(bare))
         .route_layer(from_fn(timeout::<false>))
-        .route_layer(from_fn(read_order))
+        .route_layer(map_request(authenticate))
         .with_state(client.clone());
     let listener = TcpListener::bind(format!("127.0.0.1:{}", std::env::var("PORT")?)).await?;
     Ok(axum::serve(listener, app::app(&client).merge(endings)).await?)

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use super::handler::Handling;
 use super::instance::{Instance, LAYER_TIMEOUTS};
 use super::policies::Gate;
-use super::{Admission, Customer, Ledger, Order, Refunds, Reply, ids};
+use super::{Admission, Customer, Ledger, Order, Refunds, Reply};
 use crate::common::trace::Trace;
 use crate::workload::application::Application;
 
@@ -172,7 +172,7 @@ impl Caller {
             let mut order = self.new_order(customer, number);
             if customer.chooses_ids {
                 order.units = orders.first().unwrap_or(&order).units;
-                order.id = ids::choose(&mut self.random, &order, &orders);
+                order.id = customer.name.clone();
             }
             orders.push(order);
         }

@@ -9,7 +9,7 @@ use http::header::RETRY_AFTER;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use quorate_client::identity::Parts;
-use quorate_client::layer::{RateLimitLayer, ResponseBody};
+use quorate_client::layer::{BodyDigest, RateLimitLayer, ResponseBody};
 use quorate_client::{Client, Decision, Error, Limit, RequestId, limit};
 use tokio::time::timeout;
 use tower::{Layer as _, ServiceExt as _, service_fn};
@@ -144,8 +144,9 @@ impl Instance {
     pub(super) fn new(app: Application, trace: Trace, client: Client, deadline: Option<Duration>) -> Instance {
         let layers = Gate::ALL.map(|gate| {
             let units_key = |request: &Parts| Some(order_of(request).units_key());
+            let calls_key = |request: &Parts| Some(order_of(request).calls_key());
             let layer = RateLimitLayer::new(client.clone(), CALLS)
-                .key(|request: &Parts| Some(order_of(request).calls_key()))
+                .key(calls_key)
                 .also_costing(UNITS, units_key, |request: &Parts| order_of(request).units)
                 .also(gate.policy(), |request: &Parts| Some(order_of(request).customer.gate_key()))
                 .request_id(|request: &Parts| {
@@ -153,7 +154,8 @@ impl Instance {
                     Some(RequestId::new(&order.id).retry(order.customer.is_proxied))
                 });
             match deadline {
-                _ if gate == Gate::Lockout => layer.deadline(SHORT_TIMEOUT),
+                // The order's own key shows the checker whether the first of the request's checks was sent.
+                _ if gate == Gate::Lockout => layer.also(Gate::Burst.policy(), calls_key).deadline(SHORT_TIMEOUT),
                 Some(deadline) => layer.deadline(deadline),
                 None => layer,
             }
@@ -187,13 +189,12 @@ impl Instance {
         let client = self.client.clone();
         let handler = service_fn(move |request: Request<()>| handle(client.clone(), request).boxed());
         let layer = self.layers[visit.order.customer.gate as usize].clone();
-        let is_failure = |status: StatusCode| status.is_server_error();
-        let layer = match visit.order.customer.refunds {
-            Refunds::ByHandler | Refunds::ExceptReplays => layer,
-            Refunds::ByStatus => layer.refund_on(is_failure),
-            Refunds::AlsoIfCanceled => layer.refund_on(is_failure).refund_if_canceled(),
-        };
-        let mut request = Request::new(());
+        let layer =
+            if visit.order.customer.refunds == Refunds::AlsoIfCanceled { layer.refund_if_canceled() } else { layer };
+        // Some orders of a customer differ only in the target, and some only in the body.
+        let (route, body) = (visit.order.number % 2, visit.order.number / 2);
+        let mut request = Request::post(format!("/{route}")).body(()).expect("the path is valid");
+        request.extensions_mut().insert(BodyDigest(body.to_string().into()));
         request.extensions_mut().insert(visit.clone());
         layer.layer(handler).oneshot(request).boxed()
     }

@@ -14,7 +14,6 @@
 mod accounts;
 mod customer;
 mod handler;
-mod ids;
 mod instance;
 mod order;
 pub mod policies;
@@ -67,7 +66,7 @@ pub struct Customer {
     pub refunds: Refunds,
     /// Whether all its requests have `retry`, as behind a proxy, so that a denial on one shard is stored too.
     pub is_proxied: bool,
-    /// Whether it wants orders for free: they all have the same limits and costs, and IDs that are derived from each other.
+    /// Whether it wants orders for free: they all have the same limits and costs, and the same ID.
     pub chooses_ids: bool,
 }
 
