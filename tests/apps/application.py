@@ -15,9 +15,7 @@ ROUTINE = re.compile(r"^INFO: |^\[.*\] \[\d+\] \[INFO\] |^\S+ +INFO |^\[Nest\] .
 FALLBACK = "fallback"
 LATE_KEY = "only after the check"
 UNLISTED_PROXY = "not a trusted proxy"
-REPLACED_PEER = "has replaced the peer"
 EMPTY_SHARE = "grants nothing"
-UNCHECKED = "served without a check"
 
 
 def warnings_of(process: Process) -> list[str]:

@@ -11,7 +11,7 @@ from sites import Site
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--framework", action="append", choices=FRAMEWORKS, help="test only this framework; repeatable")
-    parser.addoption("--kills", type=int, default=0, help="run the long form of test_escrow.py, with this many kills")
+    parser.addoption("--kills", type=int, default=0, help="kill this many nodes in test_escrow.py and test_failover.py")
 
 
 def pytest_configure(config: pytest.Config) -> None:

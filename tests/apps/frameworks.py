@@ -130,6 +130,7 @@ APPLICATIONS = {
             '"preHandler", fastifyHook': '"onRequest", fastifyHook',
         },
     ),
+    "hono": node("hono", "app.js", {'"/items", optional, limit()': '"/items", limit(), optional'}),
     "nestjs": node(
         "nestjs",
         "app.ts",
@@ -145,9 +146,12 @@ FORGOTTEN_ROUTES = {
         ("fastapi", "app.py", "app.include_router", "app.add_api_route('/forgotten', lambda: 'ok')\n"),
         ("express", "app.js", "return app;", "app.get('/forgotten', (_, response) => response.send()); "),
         ("fastify", "app.js", 'app.get("/health"', "app.get('/forgotten', async () => 'ok'); "),
+        ("hono", "app.js", "return app;", "app.get('/forgotten', (context) => context.text('ok')); "),
         ("nestjs", "app.ts", '@Get("health")', "@Get('forgotten') forgotten() { return 'ok'; } "),
     ]
 }
-PYTHON, NODE = ["fastapi", "flask", "django"], ["express", "fastify", "nestjs"]
+PYTHON, NODE = ["fastapi", "flask", "django"], ["express", "fastify", "hono", "nestjs"]
+# The frameworks that also have an application in examples/protect-an-api/paid.
+BILLING = [name for name in APPLICATIONS if name != "hono"]
 FORKING = [name for name, framework in APPLICATIONS.items() if framework.workers > 1]
 FRAMEWORKS = [*APPLICATIONS, "nginx"]

@@ -40,7 +40,7 @@ def _fastapi(dependency: str, **route: str) -> Edit:
     changes = {
         "import quorate\n": "import on_redis\nimport quorate\nfrom fastapi import Request\n",
         "RateLimit(limiter, limits=limits)": dependency,
-        "    RateLimitMiddleware,\n": "    lambda app, **_: app,\n",
+        "add_middleware(RateLimitMiddleware,": "add_middleware(lambda app, *_, **__: app,",
     }
     return Edit("app.py", changes | ({"async def items()": route["items"]} if route else {}))
 

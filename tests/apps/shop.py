@@ -61,10 +61,11 @@ def copy_applications(directory: Path, frameworks: Sequence[str]) -> Path:
     (directory / "node_modules").symlink_to(Path(os.environ["APPS_NODE_MODULES"]))
     (copy / "reports.py").write_text("from gate import make_report\n")
     (copy / "reports.js").write_text('export { makeReport } from "./endings/gate.js";\n')
-    for names, change in [
+    deadlines = [
         (PYTHON, {"Client()": f"Client(timeout={LONG_DEADLINE_SECONDS})"}),
         (NODE, {"QUORATE_URL }": f"QUORATE_URL, timeoutMs: {LONG_DEADLINE_SECONDS * 1000 + 500} }}"}),
-    ]:
+    ]
+    for names, change in deadlines if LONG_DEADLINE_SECONDS else []:
         for file in (copy / CLIENT_FILES[name] for name in names):
             file.write_text(substitute(file.read_text(), change))
     if "nestjs" in frameworks:
@@ -77,7 +78,7 @@ def start_application(copy: Path, framework: str, cluster: Cluster, port: int, g
     variables = {
         "QUORATE_ENDPOINTS": cluster.endpoints,
         "QUORATE_URL": ",".join(f"http://{HOST}:{gateway}" for gateway in cluster.http_ports),
-        "QUORATE_DEADLINE_MS": str(LONG_DEADLINE_SECONDS * 1000),
+        **({"QUORATE_DEADLINE_MS": str(LONG_DEADLINE_SECONDS * 1000)} if LONG_DEADLINE_SECONDS else {}),
         "PYTHONPATH": f"{copy}:{copy / 'endings'}:{os.environ['APPS_PYTHON_PACKAGE']}",
         "PYTHONUNBUFFERED": "1",
         "PORT": str(port),

@@ -18,7 +18,7 @@ from frameworks import APPLICATIONS, EXAMPLES, Edit
 from processes import HOST, ROOT, Process, free_port, substitute, until
 
 Result = TypeVar("Result")
-# New values for the fields of the recipe's policies.
+# New values for the fields of the recipe's policies. None removes a field.
 Changes = Mapping[str, Mapping[str, object]]
 
 PROXIES = ROOT / "deploy/proxies"
@@ -30,8 +30,9 @@ EXACT: Changes = {
     "per-address": {"capacity": ADDRESS_LIMIT, "refill": "1/h", "escrow": 0},
     "search": {"limit": SEARCH_LIMIT, "window": "1h"},
 }
-# A check outwaits a busy machine, and an election.
-LONG_DEADLINE_SECONDS = 20
+CLOSED: Changes = {name: {"on_unavailable": "fail_closed"} for name in ["per-user", "per-address", "global"]}
+# A check outwaits a busy machine. With 0, the applications and gateways keep their defaults.
+LONG_DEADLINE_SECONDS = int(os.environ.get("APPS_DEADLINE_SECONDS", "20"))
 
 
 def policy_file(*changes: Changes) -> str:
@@ -46,7 +47,7 @@ def policy_file(*changes: Changes) -> str:
         for name, twin in NGINX_POLICIES.items():
             nginx[twin] = {**recipe[name], "name": recipe[name]["name"].replace(name, twin)}
     return "".join(
-        "[[policy]]\n" + "".join(f"{field} = {json.dumps(value)}\n" for field, value in policy.items())
+        "[[policy]]\n" + "".join(f"{field} = {json.dumps(value)}\n" for field, value in policy.items() if value is not None)
         for policy in (recipe | nginx).values()
     )
 

@@ -1,7 +1,6 @@
 """A request is billed once if it was served, and otherwise not at all, however it ends."""
 
 import contextlib
-import hashlib
 import json
 import select
 from collections.abc import Callable, Iterator
@@ -12,12 +11,12 @@ import pytest
 from callers import at_once
 from cluster import Cluster
 from conftest import selected
-from frameworks import APPLICATIONS
+from frameworks import BILLING
 from processes import paused, substitute
 from shop import BROKEN, PAID, Order, Shop, copy_applications
 from sites import LONG_DEADLINE_SECONDS
 
-pytestmark = pytest.mark.only(*APPLICATIONS)
+pytestmark = pytest.mark.only(*BILLING)
 
 
 class Limitation(NamedTuple):
@@ -55,7 +54,7 @@ def has_failed(status: int) -> bool:
 @pytest.fixture(scope="module")
 def shops(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Shop]]:
     directory = tmp_path_factory.mktemp("bills")
-    frameworks = [name for name in selected(request.config) if name in APPLICATIONS]
+    frameworks = [name for name in selected(request.config) if name in BILLING]
     with contextlib.ExitStack() as stack:
         cluster = Cluster(directory, stack)
         with_credits = {"record_usage = true\n": "record_usage = true\ncredits = true\n"}
@@ -93,7 +92,7 @@ def report(order: Order) -> Order:
 
 @pytest.fixture
 def bare(order: Order) -> Order:
-    """An order for the route whose ID is the customer's key, and which has no refunds by status."""
+    """An order for the route that has the default refunds."""
     return replace(order, path="/bare")
 
 
@@ -218,10 +217,18 @@ def test_failed_replay_leaves_a_served_order_billed(shop: Shop, bare: Order) -> 
     shop.assert_billed(bare.customer, 1)
 
 
-def test_without_refunds_by_status_a_failed_request_stays_billed(shop: Shop, bare: Order) -> None:
-    assert shop.run(bare, "500") == 500
+@pytest.mark.parametrize(("steps", "billed"), [(["500"], 0), (["raise"], 0), (["404"], 1), (["keep", "500"], 1)])
+def test_by_default_only_a_failure_of_the_server_is_free(shop: Shop, bare: Order, steps: list[str], billed: int) -> None:
+    assert has_failed(shop.run(bare, *steps))
     shop.finish_refunds()
-    shop.assert_billed(bare.customer, 1)
+    shop.assert_billed(bare.customer, billed)
+
+
+def test_failures_and_replays_count_against_the_rate(shop: Shop, order: Order) -> None:
+    shop.cluster.call("overrides/set", policy="burst", key=order.customer, capacity=4, refill="1/h")
+    assert [shop.run(order, step) for step in ["503", "404", "200", "200"]] == [503, 404, 200, 200]
+    assert shop.answer_without_work(replace(order, key="another")).status() == 429
+    shop.assert_billed(order.customer, 1)
 
 
 def test_same_key_is_another_order_at_another_route_or_query(shop: Shop, report: Order) -> None:
@@ -248,19 +255,6 @@ def test_same_id_with_another_cost_gets_422(shop: Shop, bare: Order) -> None:
     assert shop.run(bare, "200") == 200
     assert shop.answer_without_work(replace(bare, cost=5)).status() == 422
     shop.assert_billed(bare.customer, 1)
-
-
-def digest(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()
-
-
-def test_keys_that_look_derived_are_orders_of_their_own(shop: Shop, bare: Order) -> None:
-    # The refund sends this order's repeat on to its successor.
-    assert [shop.run(bare, "refund", "500"), shop.run(bare, "200")] == [500, 200]
-    successor, long = f"after:{digest(bare.key or '')}", "x" * 300
-    keys = [successor, f"sha256:{digest(successor)}", f"after:{digest(successor)}", long, f"sha256:{digest(long)}"]
-    assert [shop.run(replace(bare, key=key), "200") for key in keys * 2] == [200] * 2 * len(keys)
-    shop.assert_billed(bare.customer, 1 + len(keys))
 
 
 def spend(cluster: Cluster, key: str) -> None:

@@ -12,11 +12,14 @@ import pytest
 from alerts import DEGRADED, total
 from application import Application
 from callers import ORIGIN, PREFLIGHT, PROXY, Answer, at_once, new_address, new_user
-from frameworks import APPLICATIONS, FORKING, NODE, PYTHON
+from frameworks import APPLICATIONS, FORGOTTEN_ROUTES, FORKING, NODE, PYTHON
 from processes import HOST, TIMEOUT_SECONDS, until
 from sites import ADDRESS_LIMIT, EXACT, LONG_DEADLINE_SECONDS, SEARCH_LIMIT, USER_LIMIT, Site, policy_file
 
 EXCESS = 3
+# The requests by which an address may exceed its limit in each process.
+MARGIN = 8
+CONNECTIONS = 200
 _networks = itertools.count(1)
 
 
@@ -34,6 +37,20 @@ def logs_nothing(app: Application) -> Iterator[None]:
 
 def assert_address_has(app: Application, source: str, left: int) -> None:
     assert app.statuses(left + EXCESS, "/items", source) == Counter({200: left, 429: EXCESS})
+
+
+def flood(app: Application, path: str, source: str, user: int | str | None = None) -> Counter[int]:
+    return Counter(at_once(lambda _: app.send(path, source, user).status, range(CONNECTIONS)))
+
+
+def assert_within_margin(statuses: Counter[int], passed: int, framework: str) -> None:
+    assert set(statuses) == {passed, 429}
+    assert ADDRESS_LIMIT <= statuses[passed] <= ADDRESS_LIMIT + MARGIN * APPLICATIONS[framework].workers
+
+
+def wait_for_charges(site: Site, source: str, left: int) -> None:
+    """The guard charges some requests in the background."""
+    until("the address is charged", lambda: site.cluster.call("peek", policy="per-address", key=source, cost=0)["remaining"] <= left)
 
 
 def run_beside(app: Application, interpreter: str, script: str, *arguments: str) -> list[str]:
@@ -60,6 +77,25 @@ def test_user_gets_exactly_the_limit_and_denials_cost_the_address_nothing(app: A
     assert app.statuses(3 * USER_LIMIT, "/items", source, user) == {200: USER_LIMIT, 429: 2 * USER_LIMIT}
     assert app.send("/me", new_address(), user).status == 429
     assert_address_has(app, source, ADDRESS_LIMIT - USER_LIMIT)
+
+
+@pytest.mark.only(*APPLICATIONS)
+def test_users_denied_burst_costs_the_address_nothing(site: Site, app: Application) -> None:
+    source, user = new_address(), new_user()
+    assert app.statuses(USER_LIMIT, "/items", source, user) == {200: USER_LIMIT}
+    assert flood(app, "/items", source, user) == {429: CONNECTIONS}
+    left = ADDRESS_LIMIT - USER_LIMIT
+    assert site.cluster.call("peek", policy="per-address", key=source, cost=0)["remaining"] == left
+    # A process remembers a denial for a second, and does not see the refunds of the others.
+    until("a colleague is served", lambda: app.send("/items", source).status == 200)
+
+
+@pytest.mark.only(*FORGOTTEN_ROUTES)
+def test_flood_of_a_route_without_a_limiter_gets_the_addresss_limit(site: Site, framework: str) -> None:
+    app = site.start(framework, FORGOTTEN_ROUTES[framework])
+    assert_within_margin(flood(app, "/forgotten", new_address(), new_user()), 200, framework)
+    assert app.warnings() == []
+    app.process.kill()
 
 
 def test_user_0_is_a_user(site: Site, app: Application) -> None:
@@ -108,14 +144,15 @@ def test_searches_count_by_user_and_against_the_user(app: Application) -> None:
 @pytest.mark.parametrize(
     ("path", "user", "status"), [("/items", "wrong", 401), ("/me", None, 401), ("/nowhere", None, 404)]
 )
-def test_refused_request_costs_its_address_once(app: Application, path: str, user: str | None, status: int) -> None:
+def test_refused_request_costs_its_address_once(site: Site, app: Application, path: str, user: str | None, status: int) -> None:
     source = new_address()
     assert app.statuses(ADDRESS_LIMIT - 2, path, source, user) == {status: ADDRESS_LIMIT - 2}
+    wait_for_charges(site, source, 2)
     assert_address_has(app, source, 2)
 
 
 @pytest.mark.only(*APPLICATIONS)
-def test_wrong_tokens_are_limited_and_then_look_like_right_ones(app: Application) -> None:
+def test_wrong_tokens_are_limited_and_then_look_like_right_ones(app: Application, framework: str) -> None:
     def looks(answer: Answer) -> list[str]:
         """Leaves out the times, which differ between any two requests."""
         headers = (f"{name.lower()}: {value}" for name, value in answer.headers.items())
@@ -123,7 +160,7 @@ def test_wrong_tokens_are_limited_and_then_look_like_right_ones(app: Application
         return [str(answer.status), *sorted(timeless), re.sub(r"\d+", "", answer.body)]
 
     source = new_address()
-    assert app.statuses(ADDRESS_LIMIT + EXCESS, "/me", source, "wrong") == {401: ADDRESS_LIMIT, 429: EXCESS}
+    assert_within_margin(flood(app, "/me", source, "wrong"), 401, framework)
     for path, headers in itertools.product(["/me", "/search"], [{}, {"Origin": ORIGIN}]):
         wrong, right = (app.send(path, source, user, headers) for user in ("wrong", new_user()))
         assert looks(wrong) == looks(right)

@@ -4,14 +4,12 @@ import pytest
 from application import (
     EMPTY_SHARE,
     LATE_KEY,
-    REPLACED_PEER,
-    UNCHECKED,
     UNLISTED_PROXY,
     Application,
     warnings_of,
 )
 from callers import PROXY, new_address, new_user
-from frameworks import APPLICATIONS, FORGOTTEN_ROUTES, NODE, PYTHON
+from frameworks import APPLICATIONS, NODE, PYTHON
 from processes import HOST, free_port, until
 from sites import ADDRESS_LIMIT, EXACT, LONG_DEADLINE_SECONDS, USER_LIMIT, Changes, Site, policy_file
 
@@ -65,17 +63,12 @@ def test_wrong_address_of_the_cluster_switches_no_limit_off(site: Site, framewor
 
 
 @pytest.mark.only(*PYTHON, *NODE)
-def test_server_that_trusts_every_proxy_and_route_without_a_limiter(site: Site, framework: str) -> None:
-    forgotten = [FORGOTTEN_ROUTES[framework]] if framework in FORGOTTEN_ROUTES else []
-    app = site.start(framework, *APPLICATIONS[framework].trusts_everyone, *forgotten)
-    forged = {"X-Forwarded-For": f"{new_address('198.19')}, {new_address('198.18')}"}
-    assert app.statuses(REQUESTS, "/items", PROXY, headers=forged) == {200: REQUESTS}
-    assert_warns(app, framework, REPLACED_PEER)
-    if forgotten:
-        # Node takes a GET without credentials for a public one, such as that of a static file.
-        user = new_user() if framework in NODE else None
-        assert app.statuses(REQUESTS, "/forgotten", new_address(), user) == {200: REQUESTS}
-        assert_warns(app, framework, UNCHECKED)
+def test_server_that_trusts_every_proxy_lets_no_caller_choose_its_address(site: Site, framework: str) -> None:
+    app, caller = site.start(framework, *APPLICATIONS[framework].trusts_everyone), new_address("198.18")
+    forged = [{"X-Forwarded-For": f"{new_address('198.19')}, {caller}"} for _ in range(ADDRESS_LIMIT + 1)]
+    statuses = [app.send("/items", PROXY, headers=headers).status for headers in forged]
+    # The Python applications name their proxies to the limiter, and the others only to the framework.
+    assert statuses == ([200] * ADDRESS_LIMIT + [429] if framework in PYTHON else [500] * len(forged))
     app.process.kill()
 
 

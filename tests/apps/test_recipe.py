@@ -17,6 +17,7 @@ LISTINGS = {
         "django/settings.py",
         "fastify/app.js",
         "nestjs/app.ts",
+        "hono/app.js",
     ],
     "paid-routes.md": [
         "paid/policies.toml",

@@ -8,14 +8,14 @@ import pytest
 from application import FALLBACK, Application
 from callers import new_address, new_user
 from processes import paused
-from sites import ADDRESS_LIMIT, EXACT, LONG_DEADLINE_SECONDS, USER_LIMIT, Site, policy_file
+from sites import ADDRESS_LIMIT, CLOSED, EXACT, LONG_DEADLINE_SECONDS, USER_LIMIT, Site, policy_file
 
 BURST, GATHER_SECONDS = 30, 0.2
 
 
 @pytest.fixture(scope="module")
 def site(empty_site: Site) -> Site:
-    policies = policy_file(EXACT, {"per-address": {"block_for": "24h"}})
+    policies = policy_file(EXACT, CLOSED, {"per-address": {"block_for": "24h"}})
     return empty_site.open(policies, LONG_DEADLINE_SECONDS, gateways=3)
 
 
