@@ -242,6 +242,13 @@ bare = pytest.mark.parametrize("build", [bare_wsgi, lazy_wsgi, bare_asgi])
 ALLOWED = {"access-control-allow-origin": "*"}
 
 
+def used_in_the_end(service: Service) -> int:
+    """Waits for a later ticket, which an earlier charge in the background would precede."""
+    bare_wsgi(service.client, 200, {}, cost=2).get("/")
+    eventually(lambda: used(service) >= 2)
+    return used(service) - 2
+
+
 @bare
 def test_response_that_does_not_fit_leaves_as_it_is_and_becomes_a_debt(build: Any, service: Service) -> None:
     assert service.client.check("address", ADDRESS, LIMIT)
@@ -265,21 +272,17 @@ def test_exception_is_charged(build: Any, service: Service) -> None:
     [(200, ALLOWED, {}, 0), (200, {}, {}, 1), (401, ALLOWED, {}, 1), (200, ALLOWED, {"cookie": "a=b"}, 1)],
 )
 def test_only_a_real_preflight_that_succeeds_is_free(
-    build: Any, fake: FakeCluster, service: Service, status: int, answer: Any, more: Any, charged: int
+    build: Any, service: Service, status: int, answer: Any, more: Any, charged: int
 ) -> None:
     build(service.client, status, answer).options("/", headers=PREFLIGHT | more)
-    service.client.close()
-    assert fake.granted("address", ADDRESS) == charged
+    assert used_in_the_end(service) == charged
 
 
 @bare
 @pytest.mark.parametrize(("status", "charged"), [(200, 0), (401, 1)])
-def test_status_in_refund_on_is_free(
-    build: Any, fake: FakeCluster, service: Service, status: int, charged: int
-) -> None:
+def test_status_in_refund_on_is_free(build: Any, service: Service, status: int, charged: int) -> None:
     build(service.client, status, {}, refund_on=[200]).get("/")
-    service.client.close()
-    assert fake.granted("address", ADDRESS) == charged
+    assert used_in_the_end(service) == charged
 
 
 @pytest.mark.parametrize("build", [wsgi, asgi])
@@ -287,13 +290,10 @@ def test_status_in_refund_on_is_free(
     ("guard", "inner", "charged"),
     [({}, {"skip": lambda _: True}, 1), ({}, {"key": lambda _: None}, 1), ({"skip": lambda _: True}, {}, 0)],
 )
-def test_only_the_guards_own_skip_exempts(
-    build: Any, fake: FakeCluster, service: Service, guard: Any, inner: Any, charged: int
-) -> None:
+def test_only_the_guards_own_skip_exempts(build: Any, service: Service, guard: Any, inner: Any, charged: int) -> None:
     client = service.client
     build({"client": client, **GUARD, **guard}, {"client": client, "policy": "two", **inner}).get("/")
-    client.close()
-    assert fake.granted("address", ADDRESS) == charged
+    assert used_in_the_end(service) == charged
 
 
 def test_refused_websocket_handshake_counts(service: Service) -> None:
