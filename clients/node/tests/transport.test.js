@@ -6,7 +6,7 @@ const { json } = require("node:stream/consumers");
 const { test } = require("node:test");
 const { setTimeout } = require("node:timers/promises");
 const { Client, QuorateError, QuorateStore, expressMiddleware } = require("..");
-const { addressKey } = require("../lib/keys.js");
+const { addressKey } = require("../lib/address.js");
 const { collect, serve } = require("./cluster.js");
 
 const GRANT = [200, { allowed: true, degraded: false, decided_by: "cluster", limits: [] }];
