@@ -140,5 +140,5 @@ seen = {
     "signals of one failure": signals_of_a_failure(),
 }
 unreachable = quorate.Client(f"{HOST}:{free_port()}", timeout=0.05, connect_timeout=0.05)
-vars(sys.modules["signin"])["Backend"] = backend(quorate.Lockout(unreachable), client_address())
+vars(sys.modules["signin"])["Backend"] = backend(quorate.Lockout(unreachable), client_address([]))
 print(json.dumps(seen | {"outage": [basic("right"), token("right")]}))

@@ -139,5 +139,9 @@ async fn layer_charges_a_refused_request_id_anew_and_never_refunds_a_served_one(
         assert_eq!(used(&cluster, "everyone"), 1);
     }
     assert_eq!(status(&layer.clone().cost(2)).await, 422);
-    assert_eq!(status(&layer.also("slots", Everyone)).await, 500, "repeats would share a permit");
+    let with_permit = layer.also("slots", Everyone);
+    assert_eq!(status(&with_permit).await, 208);
+    sleep(SECOND).await;
+    let _held = client.permit("slots", "everyone").await.unwrap();
+    assert_eq!(status(&with_permit).await, 429, "each repeat needs a permit of its own");
 }

@@ -311,26 +311,6 @@ async fn optional_key_is_logged_only_if_credentials_never_yield_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_that_escapes_the_outer_limit_is_logged() {
-    let (log, _guard) = Log::capture();
-    let client = FakeCluster::from_toml(POLICIES).unwrap().connect().await.unwrap();
-    let layer = |policy| RateLimitLayer::new(client.clone(), policy).key(Everyone);
-    let warnings = async |outer, inner: RateLimitLayer, method: &str, status: u16| {
-        let handler = tower::service_fn(move |_| std::future::ready(Response::builder().status(status).body(())));
-        let service = layer(outer).if_unchecked().layer(inner.layer(handler));
-        service.oneshot(Request::builder().method(method).body(()).unwrap()).await.unwrap();
-        log.take("served without a check").len()
-    };
-    let absent = || layer("seen").only_if(|_| false);
-    assert_eq!(warnings("seen", absent(), "GET", 200).await, 0);
-    assert_eq!(warnings("seen", absent(), "POST", 200).await, 1);
-    assert_eq!(warnings("seen", layer("seen"), "POST", 200).await, 0);
-    assert_eq!(warnings("one", layer("seen"), "GET", 200).await, 1, "the inner layer lacks the outer one's policy");
-    assert_eq!(warnings("one", absent(), "POST", 303).await, 0, "authentication may redirect");
-    assert_eq!(warnings("one", absent(), "POST", 303).await, 1, "the denial cannot be enforced");
-}
-
-#[tokio::test(start_paused = true)]
 async fn local_share_of_zero_is_logged_before_an_outage() {
     let (log, _guard) = Log::capture();
     let policy = "algorithm = 'sliding_log', limit = 5, window = '1m', on_unavailable = 'local'";

@@ -76,7 +76,9 @@ pub async fn prepay(
             let payment = Payment::Prepaid { charge: decision.take_charge(), is_refunded: false };
             return Ok((admission, Some(Ticket::new(client, limits, terms, index, payment))));
         }
-        if has_floor && slot.try_defer(requests_in_floor(decision)) {
+        // A request that has ended meanwhile may have taken a unit that this denial still counts.
+        let fitting = requests_in_floor(decision).saturating_sub(slot.changes().wrapping_sub(changes));
+        if has_floor && slot.try_defer(fitting) {
             *decision = unlimited();
             return Ok((admission, Some(Ticket::new(client, limits, terms, index, Payment::Deferred))));
         }
