@@ -66,7 +66,7 @@ def copy_applications(directory: Path, frameworks: Sequence[str]) -> Path:
         (NODE, {"QUORATE_URL }": f"QUORATE_URL, timeoutMs: {LONG_DEADLINE_SECONDS * 1000 + 500} }}"}),
     ]
     for names, change in deadlines if LONG_DEADLINE_SECONDS else []:
-        for file in (copy / CLIENT_FILES[name] for name in names):
+        for file in (copy / CLIENT_FILES[name] for name in names if name in CLIENT_FILES):
             file.write_text(substitute(file.read_text(), change))
     if "nestjs" in frameworks:
         build = ["npm", "run", "--silent", "build:paid", "--", "paid/endings/nestjs.ts", "--noResolve"]
