@@ -22,6 +22,9 @@ func main() {
 	http.DefaultTransport.(*http.Transport).MaxIdleConnsPerHost = 100
 	var proxies []netip.Prefix
 	for _, network := range strings.Fields(strings.ReplaceAll(os.Getenv("TRUSTED_PROXIES"), ",", " ")) {
+		if address, err := netip.ParseAddr(network); err == nil {
+			network = fmt.Sprint(address, "/", address.BitLen())
+		}
 		proxies = append(proxies, netip.MustParsePrefix(network))
 	}
 	limiter := &Limiter{

@@ -62,7 +62,13 @@ def test_wrong_address_of_the_cluster_switches_no_limit_off(site: Site, framewor
     app.process.kill()
 
 
-@pytest.mark.only(*PYTHON, *NODE)
+@pytest.mark.only("fastify", "hono")
+def test_limiter_that_trusts_every_proxy_does_not_start(site: Site, framework: str) -> None:
+    with pytest.raises(AssertionError, match="trustedProxies must list networks"):
+        site.start(framework, *APPLICATIONS[framework].trusts_everyone)
+
+
+@pytest.mark.only(*PYTHON, "express", "nestjs")
 def test_server_that_trusts_every_proxy_lets_no_caller_choose_its_address(site: Site, framework: str) -> None:
     app, caller = site.start(framework, *APPLICATIONS[framework].trusts_everyone), new_address("198.18")
     forged = [{"X-Forwarded-For": f"{new_address('198.19')}, {caller}"} for _ in range(ADDRESS_LIMIT + 1)]

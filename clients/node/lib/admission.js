@@ -29,6 +29,7 @@ const { warn } = require("./warn.js");
  * @property {any} request
  * @property {Api.HeaderSource} [response]
  * @property {boolean} [isWrapped] Whether the caller itself ends the ticket, the ending and the permit.
+ * @property {any} [end] For a wrapped handler, it has the `once` and `statusCode` of a response.
  * @property {() => boolean} [isRouted] Returns whether a route has matched, if the framework shows that.
  */
 /**
@@ -129,6 +130,21 @@ function admitter(factory, settings, otherOptions = []) {
   }
 
   /**
+   * @param {import("./guard-slots.js").Slot} slot
+   * @param {Api.Limit[]} limits
+   * @param {boolean} mayDefer
+   * @returns {Promise<Outcome | undefined>} Undefined if the request is deferred, and otherwise its check.
+   */
+  async function enter(slot, limits, mayDefer) {
+    const internals = client[INTERNALS];
+    const turn = mayDefer && internals ? await slot.waitToDefer(limits, () => internals.peek(limits)) : undefined;
+    if (turn === "deferred") return undefined;
+    // Requests that a later limiter is about to deny can use up the units for a moment, which must not start a block.
+    const checked = limits.map((limit) => (turn === "timed out" && internals?.policies.blocks(limit.policy) ? withFloor(limit) : limit));
+    return checkRequest(client, { limits: checked, guardLimits: checked, mayUndo: true, onDecision: (decision) => slot.record(limits, decision) });
+  }
+
+  /**
    * Gives a request its ticket.
    * @param {Exchange} exchange
    * @param {Visit} visit
@@ -137,7 +153,7 @@ function admitter(factory, settings, otherOptions = []) {
    */
   async function guard(exchange, visit, selected) {
     const { request } = exchange;
-    if (!precedesRefusals && hasToken(request.headers)) {
+    if (!precedesRefusals && hasToken(request)) {
       if (request.user || request.auth) warn(client, "after authentication", TOO_LATE);
       else precedesRefusals = true;
     }
@@ -153,12 +169,8 @@ function admitter(factory, settings, otherOptions = []) {
     const mayDefer = !policies || limits.every(({ policy }) => policies.has(policy) && !policies.hasPermits(policy));
     let outcome;
     if (!(mayDefer && slot.tryDefer())) {
-      // Requests that a later limiter is about to deny can use up the units for a moment, which must not start a block.
-      const checked = limits.map((limit) => (mayDefer && policies?.blocks(limit.policy) ? withFloor(limit) : limit));
-      /** @type {import("./request-check.js").Plan} */
-      const plan = { limits: checked, guardLimits: checked, mayUndo: true, onDecision: (decision) => slot.record(limits, decision) };
       try {
-        outcome = await slot.prepay(limits, () => checkRequest(client, plan));
+        outcome = await enter(slot, limits, mayDefer);
       } catch (error) {
         return refusalFor(error, limits);
       }
@@ -221,7 +233,7 @@ function admitter(factory, settings, otherOptions = []) {
     let admission;
     try {
       // A guard comes before authentication, so its keys are rightly missing.
-      const limits = await select(request, isGuard ? undefined : response);
+      const limits = await select(request, isGuard ? undefined : (response ?? exchange.end));
       if (!Array.isArray(limits)) return limits;
       if (limits.length === 0) return (admission = { allowed: true, headers: {} });
       admission = await (isGuard ? guard : limitRequest)(exchange, visit, limits);

@@ -38,6 +38,7 @@ const INTERNALS = Symbol("internals");
  * @typedef {object} Internals
  * @property {Transport["policies"]} policies
  * @property {PolicyProbe} probe
+ * @property {(limits: Api.Limit[]) => Promise<Api.Decision>} peek It is no decision that `onDecision` sees.
  * @property {Permits} permits
  * @property {Returns} returns
  * @property {Set<{ giveBack(): unknown }>} unfinished The billed requests that have no response yet.
@@ -64,7 +65,12 @@ class Client {
     const transport = this.#transport;
     const returns = new Returns(transport.breaker);
     const permits = new Permits({ client: this, transport, decider: this.#decider, observer: this.#observer, returns, take });
-    this.#internals = { policies: transport.policies, probe: new PolicyProbe(transport), permits, returns, unfinished: new Set() };
+    /** @type {Internals["peek"]} */
+    const peek = (limits) => {
+      const bodies = limits.map((limit) => limitBody(limit));
+      return this.#decider.decide({ route: "peek", body: { limits: bodies }, isReadOnly: true }, bodies, {});
+    };
+    this.#internals = { policies: transport.policies, probe: new PolicyProbe(transport), peek, permits, returns, unfinished: new Set() };
   }
 
   get [INTERNALS]() {

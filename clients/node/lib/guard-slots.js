@@ -1,19 +1,17 @@
 // What a client remembers about the keys of its guards, the limiters with `ifUnchecked`.
 //
-// The table has a fixed size and evicts nothing. Keys that share a slot are only checked first more often.
+// The table has a fixed size and evicts nothing. Keys that share a slot only wait or ask the cluster more often.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
 const { limitName } = require("./keys.js");
-const { Stop } = require("./stop.js");
-const { sleep, within } = require("./time.js");
 
 const SLOTS = 16_384;
 /** The most requests of one slot that run uncharged, and so the most by which a process lets a key exceed its limit. */
 const MAX_DEFERRED = 8;
 const SHORTEST_LOW_MS = 60_000;
-/** The longest that a denied request waits for prepaid units to come back. */
-const REFUND_WAIT_MS = 1000;
+/** The longest that a further request waits for its turn, before it is checked first. */
+const TURN_WAIT_MS = 250;
 
 /** @type {(limits: Api.Limit[], policy: string, key: string) => Api.Limit | undefined} */
 const find = (limits, policy, key) => limits.find((one) => one.policy === policy && String(one.key) === key);
@@ -25,105 +23,94 @@ const find = (limits, policy, key) => limits.find((one) => one.policy === policy
 const withFloor = (limit) => ({ ...limit, leave: MAX_DEFERRED * (limit.cost ?? 1) });
 
 /**
- * Returns how many requests the floors of `denial` can pay for, or 0 if it has another reason too.
+ * Returns the number of requests that may run uncharged after `peek`. It is 0 if only a check can decide.
  * @param {Api.Limit[]} limits
- * @param {Api.Decision} denial
+ * @param {Api.Decision} peek
  * @returns {number}
  */
-function requestsInFloor(limits, denial) {
-  const counts = (denial.limits ?? []).filter((one) => !one.allowed && !one.shadow).map(({ policy, key, reason, remaining = 0 }) => {
-    const cost = find(limits, policy, key)?.cost || 1;
-    return reason === "floor" ? Math.floor(remaining / cost) : 0;
+function affordable(limits, peek) {
+  if (!peek.allowed || peek.degraded) return 0;
+  const counts = (peek.limits ?? []).filter((one) => !one.shadow).map(({ policy, key, remaining = Infinity }) => {
+    return Math.floor(remaining / (find(limits, policy, key)?.cost || 1));
   });
-  return counts.length === 0 ? 0 : Math.min(MAX_DEFERRED, ...counts);
+  return Math.max(1, Math.min(MAX_DEFERRED, ...counts));
 }
 
 class Slot {
-  /** The requests that run uncharged, or whose charge is under way. */
+  /** The requests that run uncharged and have reached no later limiter, or whose late charge is under way. */
   #deferred = 0;
-  /** The requests whose charge may still be refunded. */
-  #prepaid = 0;
-  /** The number of those refunds so far, and of deferred requests that have ended. */
-  #changes = 0;
+  /** How often the slot has been marked as low. */
+  #marks = 0;
   #lowUntil = -Infinity;
   /**
-   * Resolves once the first checks that are under way have been counted.
-   * @type {Promise<unknown> | undefined}
+   * Each wakes one request that waits for its turn, in the order of their arrival.
+   * @type {Set<() => void>}
    */
-  #checks;
-  /**
-   * Aborts at the next change, or when the slot has no requests.
-   * @type {Stop | undefined}
-   */
-  #change;
+  #waiters = new Set();
 
   /** @returns {boolean} Whether a request may run uncharged. If so, the caller must call `endDeferred`. */
   tryDefer() {
-    if (this.#deferred >= MAX_DEFERRED || performance.now() < this.#lowUntil) return false;
+    if (this.#deferred >= MAX_DEFERRED || this.#isLow) return false;
     this.#deferred++;
     return true;
   }
 
   endDeferred() {
     this.#deferred--;
-    this.#wake(true);
+    this.#waiters.values().next().value?.();
   }
 
   /**
-   * Runs `check`, and again after a denial if units come back. After a grant, the caller must call `endPrepaid`.
-   * @template {{ decision: Api.Decision }} Outcome
+   * Like `tryDefer`, but asks about a key that is low, and waits for a turn. A refund to a token bucket loses the refill since the
+   * charge, so a check first is the last resort.
    * @param {Api.Limit[]} limits
-   * @param {() => Promise<Outcome>} check
-   * @returns {Promise<Outcome | undefined>} Undefined if a floor pays for the request, which is then deferred.
+   * @param {() => Promise<Api.Decision>} peek
+   * @returns {Promise<"deferred" | "exhausted" | "timed out">}
    */
-  async prepay(limits, check) {
+  async waitToDefer(limits, peek) {
     let until;
-    for (;;) {
-      const changes = this.#changes;
-      const pending = check().then((outcome) => {
-        if (outcome.decision.allowed) this.#prepaid++;
-        return outcome;
-      });
-      this.#checks = Promise.allSettled([this.#checks, pending]).then(() => {});
-      const outcome = await pending;
-      if (outcome.decision.allowed) return outcome;
-      // A request that has ended meanwhile may have taken a unit that this denial still counts.
-      if (this.#deferred + (this.#changes - changes) < requestsInFloor(limits, outcome.decision)) {
+    do {
+      const marks = this.#marks;
+      const most = this.#isLow ? affordable(limits, await peek()) : MAX_DEFERRED;
+      if (most === 0) return "exhausted";
+      until ??= performance.now() + TURN_WAIT_MS;
+      while (this.#marks === marks && this.#deferred >= most && performance.now() < until) await this.#change(until);
+      if (this.#marks === marks && this.#deferred < most) {
         this.#deferred++;
-        return undefined;
+        return "deferred";
       }
-      until ??= performance.now() + REFUND_WAIT_MS;
-      // The grant that has taken the last unit can arrive after this denial.
-      await within(this.#checks, until - performance.now());
-      if (!this.#isIdle && this.#changes === changes) await sleep(until - performance.now(), (this.#change ??= new Stop()));
-      if (this.#changes === changes || performance.now() >= until) return outcome;
-    }
+    } while (performance.now() < until);
+    return "timed out";
   }
 
-  /** @param {boolean} isRefunded */
-  endPrepaid(isRefunded) {
-    this.#prepaid--;
-    this.#wake(isRefunded);
-  }
-
-  get #isIdle() {
-    return this.#prepaid === 0 && this.#deferred === 0;
-  }
-
-  /** @param {boolean} isChange */
-  #wake(isChange) {
-    if (isChange) this.#changes++;
-    else if (!this.#isIdle) return;
-    this.#change?.abort();
-    this.#change = undefined;
+  get #isLow() {
+    return performance.now() < this.#lowUntil;
   }
 
   /**
-   * Has the slot's requests checked first, for at least a minute.
+   * @param {number} until
+   * @returns {Promise<void>}
+   */
+  #change(until) {
+    return new Promise((resolve) => {
+      const wake = () => {
+        clearTimeout(timer);
+        this.#waiters.delete(wake);
+        resolve();
+      };
+      const timer = setTimeout(wake, Math.ceil(until - performance.now()));
+      this.#waiters.add(wake);
+    });
+  }
+
+  /**
+   * Has the slot's requests ask the cluster first, for at least a minute.
    * @param {number} [durationMs]
    */
   markLow(durationMs = 0) {
     this.#lowUntil = Math.max(this.#lowUntil, performance.now() + Math.max(durationMs, SHORTEST_LOW_MS));
+    this.#marks++;
+    for (const wake of this.#waiters) wake();
   }
 
   /**
@@ -134,7 +121,9 @@ class Slot {
   record(limits, decision) {
     for (const { policy, key, shadow, allowed, remaining = Infinity, resetAfterMs = 0, retryAfterMs = 0 } of decision.limits ?? []) {
       const limit = find(limits, policy, key);
-      if (limit && !shadow && (!allowed || remaining < MAX_DEFERRED * (limit.cost ?? 1))) this.markLow(Math.max(resetAfterMs, retryAfterMs));
+      if (!limit || shadow) continue;
+      // A denial by another limit has changed nothing, so it does not disturb the requests that wait.
+      if (!allowed || (decision.allowed && remaining < MAX_DEFERRED * (limit.cost ?? 1))) this.markLow(Math.max(resetAfterMs, retryAfterMs));
     }
   }
 }

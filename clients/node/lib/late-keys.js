@@ -5,14 +5,15 @@
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
+const { headerOf } = require("./headers.js");
 const { warn } = require("./warn.js");
 
 const SAMPLE_BURST = 4;
 const SAMPLE_INTERVAL_MS = 1000;
 const KEYLESS_TOKEN_REQUESTS = 10;
 
-/** @type {(headers: Record<string, unknown> | undefined) => boolean} */
-const hasToken = (headers) => Boolean(headers?.authorization ?? headers?.["x-api-key"]);
+/** @type {(request: unknown) => boolean} */
+const hasToken = (request) => Boolean(headerOf(request, "authorization") ?? headerOf(request, "x-api-key"));
 
 /**
  * Returns whether the handler may have signed the caller in. Such a request rightly gets its user after the check.
@@ -20,9 +21,9 @@ const hasToken = (headers) => Boolean(headers?.authorization ?? headers?.["x-api
  * @param {{ statusCode?: number }} response
  * @returns {boolean}
  */
-function maySignIn({ method, headers }, { statusCode = 200 }) {
+function maySignIn(request, { statusCode = 200 }) {
   const isRedirect = statusCode >= 300 && statusCode < 400 && statusCode !== 304;
-  return !hasToken(headers) && (method === "POST" || isRedirect);
+  return !hasToken(request) && (request.method === "POST" || isRedirect);
 }
 
 /** @template Request */
@@ -58,14 +59,14 @@ class LateKeys {
   watch(request, response, rules, isMiss) {
     const raw = response?.raw ?? response;
     if (typeof raw?.once !== "function" || !request) return;
-    const counts = isMiss && hasToken(request.headers);
+    const counts = isMiss && hasToken(request);
     let isDue = false;
     for (const rule of counts ? rules : []) {
       const misses = (this.#misses.get(rule) ?? 0) + 1;
       this.#misses.set(rule, misses);
       isDue ||= misses === KEYLESS_TOKEN_REQUESTS;
     }
-    if (!this.#isSampled(request.headers) && !isDue) return;
+    if (!this.#isSampled(request) && !isDue) return;
     const { url, baseUrl } = request;
     raw.once("close", () => {
       if (maySignIn(request, raw)) return;
@@ -79,12 +80,12 @@ class LateKeys {
   }
 
   /**
-   * @param {Record<string, unknown> | undefined} headers
+   * @param {unknown} request
    * @returns {boolean}
    */
-  #isSampled(headers) {
-    const withoutToken = headers?.cookie ? "cookie" : "anonymous";
-    const kind = hasToken(headers) ? "token" : withoutToken;
+  #isSampled(request) {
+    const withoutToken = headerOf(request, "cookie") ? "cookie" : "anonymous";
+    const kind = hasToken(request) ? "token" : withoutToken;
     const now = performance.now();
     if (now < this.#nextAt[kind]) return false;
     this.#nextAt[kind] = Math.max(this.#nextAt[kind], now - (SAMPLE_BURST - 1) * SAMPLE_INTERVAL_MS) + SAMPLE_INTERVAL_MS;

@@ -35,8 +35,8 @@ async function withLockout(options, verify) {
   const user = await verify();
   try {
     if (!user) {
-      const { limits: counted = [] } = await client.check(failuresPolicy, key);
-      if (counted.some((one) => one.remaining === 0 && !one.shadow)) await client.block(accountPolicy, key, blockMs);
+      const failures = await client.check(failuresPolicy, key);
+      if (failures.remaining === 0 && !failures.limits?.some((one) => one.shadow)) await client.block(accountPolicy, key, blockMs);
     } else if (!attempt.degraded) {
       await client.refund(attempt);
     }

@@ -103,9 +103,14 @@ function requestLimiter(settings) {
   return async (request, second) => {
     if (typeof second === "function") {
       const isOutermost = visitOf(request).seen.length === 0;
+      let onClose = () => {};
+      const end = { statusCode: 500, once: (/** @type {string} */ _, /** @type {() => void} */ listener) => (onClose = listener) };
       try {
-        const admission = await start({ request, isWrapped: true });
-        return admission.allowed ? await serve(admission, second) : new Response(admission.body, admission);
+        const admission = await start({ request, isWrapped: true, end });
+        const response = admission.allowed ? await serve(admission, second) : new Response(admission.body, admission);
+        end.statusCode = response.status;
+        onClose();
+        return response;
       } finally {
         if (isOutermost) forgetVisit(request);
       }

@@ -6,7 +6,7 @@
 //   a CORS preflight succeeds                           it costs nothing                   it is refunded
 //   any other response starts, or the request ends      it is charged in the background    it stays charged
 //
-// Invariant: a ticket ends once, and counts in its slot until the slot has seen the decision about it.
+// Invariant: a ticket ends once. A deferred one counts in its slot until a later limiter has it, or the slot has seen its charge.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 /** @import { Slot } from "./guard-slots.js" */
@@ -47,7 +47,7 @@ class Ticket {
    * @param {LimiterClient} client
    * @param {unknown} request
    * @param {Api.Limit[]} limits
-   * @param {Slot} slot It already counts this ticket.
+   * @param {Slot} slot It already counts this ticket, if that is deferred.
    * @param {() => Promise<unknown>} [refund] Present if the ticket is prepaid.
    */
   constructor(client, request, limits, slot, refund) {
@@ -71,6 +71,8 @@ class Ticket {
   takeOver(limits) {
     this.#state = "taken";
     if (!this.#refund) {
+      // That check is exact, so the request needs no margin.
+      this.#slot.endDeferred();
       const names = limits.map(limitName);
       return [...limits, ...this.limits.filter((own) => !names.includes(limitName(own)))];
     }
@@ -93,9 +95,8 @@ class Ticket {
    * @returns {Promise<void>} It never rejects.
    */
   async settle(isCharged) {
-    if (!this.#refund) return this.#slot.endDeferred();
-    if (!isCharged) await this.#refund();
-    this.#slot.endPrepaid(!isCharged);
+    if (!this.#refund && this.#state !== "taken") this.#slot.endDeferred();
+    if (!isCharged) await this.#refund?.();
   }
 
   /**

@@ -11,6 +11,7 @@ const { FastifyAdapter } = require("@nestjs/platform-fastify");
 const express = require("express");
 const Fastify = require("fastify");
 const { Client, QuorateError, expressMiddleware, fastifyHook, nestGuard, requestLimiter } = require("..");
+const { slotOf } = require("../lib/guard-slots.js");
 const { serve, startCluster, until } = require("./cluster.js");
 const { captureWarnings } = require("./warnings.js");
 
@@ -169,68 +170,61 @@ for (const [name, start] of [
   });
 }
 
-/** Serves `later` behind the guard. With `isLow`, the address has so few units left that its requests are prepaid. */
-async function guarded(context, site, isLow, ...later) {
-  const url = await serve(context, express().set("env", "test").use(expressMiddleware(site.outer)).get("/first", (_, response) => response.end()).use(later));
-  if (isLow) {
-    await site.client.check("address", site.key, { cost: LIMIT - 7 });
-    await status(`${url}/first`);
-    await until(() => site.checks.length === 2);
-  }
+/** Serves `later` behind the guard. With `isFull`, other requests have the whole margin, so that these are prepaid. */
+function guarded(context, site, isFull, ...later) {
+  const slot = slotOf(site.client, [{ policy: site.outer.policy, key: site.key }]);
+  while (isFull && slot.tryDefer());
   site.checks.length = 0;
-  return url;
+  return serve(context, express().set("env", "test").use(expressMiddleware(site.outer)).use(later));
 }
 const end = (_, response) => response.end();
 
-for (const [kind, isLow, usedBefore] of [["deferred", false, 0], ["prepaid", true, LIMIT - 6]]) {
+for (const [kind, isFull] of [["deferred", false], ["prepaid", true]]) {
   test(`a ${kind} ticket is charged once if the later limiter names its limit too`, async (context) => {
     for (const cost of [1, 3]) {
       const site = new Site();
-      const url = await guarded(context, site, isLow, expressMiddleware({ ...site.inner, policy: "address", cost }), end);
-      assert.deepEqual([await status(url), await site.used()], [200, usedBefore + cost]);
+      const url = await guarded(context, site, isFull, expressMiddleware({ ...site.inner, policy: "address", cost }), end);
+      assert.deepEqual([await status(url), await site.used()], [200, cost]);
     }
   });
 
   test(`a ${kind} ticket is not exempted by a later limiter that checks nothing`, async (context) => {
     for (const [options, answer] of [[{ skip: () => true }, 200], [{ policy: () => undefined }, 200], [{ key: () => undefined }, 400]]) {
       const site = new Site();
-      assert.equal(await status(await guarded(context, site, isLow, expressMiddleware({ ...site.inner, ...options }), end)), answer);
-      await until(async () => (await site.used()) === usedBefore + 1);
+      assert.equal(await status(await guarded(context, site, isFull, expressMiddleware({ ...site.inner, ...options }), end)), answer);
+      await until(async () => (await site.used()) === 1);
     }
   });
 
   test(`a ${kind} ticket stays charged after a refund by status, and for a replay`, async (context) => {
     const site = new Site();
     const limit = expressMiddleware({ ...site.inner, refundOn: [404], requestId: (request) => request.headers.order });
-    const url = await guarded(context, site, isLow, limit, (request, response) => response.sendStatus(Number(request.url.slice(1))));
+    const url = await guarded(context, site, isFull, limit, (request, response) => response.sendStatus(Number(request.url.slice(1))));
     const statuses = [await status(`${url}/404`), await status(`${url}/200`, { order: "a" }), await status(`${url}/200`, { order: "a" })];
-    assert.deepEqual([statuses, await site.used(), await site.used("user")], [[404, 200, 200], usedBefore + 3, 1]);
+    assert.deepEqual([statuses, await site.used(), await site.used("user")], [[404, 200, 200], 3, 1]);
   });
 
   test(`a ${kind} ticket is free only for a preflight that CORS has answered`, async (context) => {
     for (const [route, headers, cost] of [["/cors", PREFLIGHT, 0], ["/plain", PREFLIGHT, 1], ["/cors", { ...PREFLIGHT, ...WRONG }, 1], ["/cors", {}, 1]]) {
       const site = new Site();
       const cors = (request, response) => response.writeHead(204, request.url === "/cors" ? { "Access-Control-Allow-Origin": "*" } : {}).end();
-      const url = await guarded(context, site, isLow, cors);
+      const url = await guarded(context, site, isFull, cors);
       assert.deepEqual([await status(url + route, headers, "OPTIONS"), await status(url)], [204, 204]);
-      await until(async () => site.checks.length === (isLow ? 2 : cost + 1) && (await site.used()) === usedBefore + cost + 1);
+      await until(async () => site.checks.length === (isFull ? 2 : cost + 1) && (await site.used()) === cost + 1);
     }
   });
 }
 
-test("a colleague waits for the units that a denied user has prepaid", async (context) => {
+test("near the limit, a denied user's requests charge nothing first, and a colleague is served", async (context) => {
   const site = new Site();
-  await site.client.check("user", site.key, { cost: 2 });
-  const held = [];
-  site.checks.length = 0;
-  const app = express.Router().get("/me", (_request, _response, next) => held.push(next), expressMiddleware(site.inner)).use(end);
-  const url = await guarded(context, site, true, app);
-  const denied = burst(6, `${url}/me`);
-  await until(() => held.length === 6);
-  const colleague = status(url);
-  await until(() => site.checks.length === 7);
-  for (const next of held) next();
-  assert.deepEqual([await denied, await colleague, await site.used()], [{ 429: 6 }, 200, LIMIT - 5]);
+  await site.client.checkAll([{ policy: "user", key: site.key, cost: 2 }, { policy: "address", key: site.key, cost: LIMIT - 3 }]);
+  const url = await guarded(context, site, false, express.Router().get("/me", expressMiddleware(site.inner)).use(end));
+  assert.equal(await status(url), 200);
+  await until(() => site.checks.length === 1);
+  assert.deepEqual(await burst(30, `${url}/me`), { 429: 30 });
+  assert.equal(site.checks.filter((policies) => policies === "address").length, 1);
+  assert.equal(await status(url), 200);
+  await until(async () => (await site.used()) === LIMIT - 1);
 });
 
 test("a stream is charged when it starts, and a hang-up when it happens", async (context) => {
@@ -252,7 +246,7 @@ test("a request that was answered during authentication is charged once, and its
   const [site, handler] = [new Site(), context.mock.fn()];
   const url = await guarded(context, site, false, (_, response, next) => response.sendStatus(503) && next(), expressMiddleware(site.inner), handler);
   assert.equal(await status(url), 503);
-  await until(async () => (await site.used()) === 1);
+  await until(async () => site.checks.length > 0 && (await site.used()) === 1);
   assert.deepEqual([site.checks, handler.mock.callCount()], [["address"], 0]);
 });
 

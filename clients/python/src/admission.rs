@@ -2,11 +2,14 @@
 //!
 //! With a request ID, its charge is a hold on a grant that repeats share. Refunding it gives up only that hold.
 
+use std::sync::Arc;
+
 use futures::FutureExt as _;
 use pyo3::prelude::*;
 use quorate_client::layer::admission::{self, Admission};
 use quorate_client::{Charge, Client, RequestId};
 
+use crate::arguments::LimitSpec;
 use crate::decision::Decision;
 use crate::grants::Permit;
 use crate::process::{Process, ProcessBound};
@@ -46,15 +49,23 @@ pub(crate) async fn hand_over(
 
 /// What a request owes to the limiter before authentication.
 #[pyclass(frozen, module = "quorate._native")]
-pub(crate) struct Ticket(ProcessBound<admission::Ticket>);
+pub(crate) struct Ticket {
+    ticket: ProcessBound<admission::Ticket>,
+    limits: Arc<Vec<LimitSpec>>,
+}
 
 impl Ticket {
-    pub(crate) fn new(process: &'static Process, ticket: admission::Ticket) -> Ticket {
-        Ticket(ProcessBound::new(process, Some(ticket)))
+    pub(crate) fn new(process: &'static Process, ticket: admission::Ticket, limits: Arc<Vec<LimitSpec>>) -> Ticket {
+        Ticket { ticket: ProcessBound::new(process, Some(ticket)), limits }
+    }
+
+    /// Returns the limits that would join a later limiter's check.
+    pub(crate) fn deferred_limits(&self) -> &[LimitSpec] {
+        if self.shared().is_some_and(|ticket| ticket.is_deferred()) { &self.limits } else { &[] }
     }
 
     pub(crate) fn shared(&self) -> Option<admission::Ticket> {
-        self.0.try_lock()?.clone()
+        self.ticket.try_lock()?.clone()
     }
 }
 
@@ -62,14 +73,14 @@ impl Ticket {
 impl Ticket {
     fn charge(&self) {
         if let Some(ticket) = self.shared() {
-            let _runtime = self.0.process.enter();
+            let _runtime = self.ticket.process.enter();
             ticket.charge();
         }
     }
 
     fn waive(&self) {
         if let Some(ticket) = self.shared() {
-            let _runtime = self.0.process.enter();
+            let _runtime = self.ticket.process.enter();
             ticket.waive();
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 use quorate_client::admin::{Admin, CreditChange};
-use quorate_client::layer::admission::{Terms, admit, defer, prepay};
+use quorate_client::layer::admission::{Terms, admit, defer, enter};
 use quorate_client::{
     Acquire, Adjust, Block, Charge, Check, Client, ClientBuilder, Error, Fallback, Limit, OnUnavailable, RequestId,
     Reserve, Reset, TakePermit, Tls, Token,
@@ -171,12 +171,19 @@ impl Connection {
         terms: Terms,
         limits: Vec<LimitSpec>,
         request_id: Option<String>,
-        tickets: &[Py<Ticket>],
+        given: &[Py<Ticket>],
     ) -> Call {
-        let tickets: Vec<_> = tickets.iter().filter_map(|ticket| ticket.get().shared()).collect();
+        let tickets: Vec<_> = given.iter().filter_map(|ticket| ticket.get().shared()).collect();
+        // The observer must name the limits that join the check too.
+        let (own, mut limits) = (limits.len(), limits);
+        for joined in given.iter().flat_map(|ticket| ticket.get().deferred_limits()) {
+            if limits.iter().all(|limit| limit.policy != joined.policy) {
+                limits.push(joined.clone());
+            }
+        }
         self.decide(started, limits, async move |client, process, limits| {
             let id = request_id.as_deref().map(RequestId::new);
-            let admission = admit(&client, borrowed(&limits), id, &tickets, &terms).await?;
+            let admission = admit(&client, borrowed(&limits[..own]), id, &tickets, &terms).await?;
             Ok(hand_over(process, &client, admission, request_id).await)
         })
     }
@@ -350,15 +357,15 @@ impl Connection {
         let (started, terms) = self.start_middleware(py, &limits, timeout)?;
         let _runtime = started.process().enter();
         let ticket = defer(started.client(), &borrowed(&limits), &terms);
-        Ok(ticket.map(|ticket| Ticket::new(started.process(), ticket)))
+        Ok(ticket.map(|ticket| Ticket::new(started.process(), ticket, Arc::new(limits))))
     }
 
     fn prepay(&self, py: Python<'_>, limits: Vec<LimitSpec>, timeout: Option<Any<'_>>) -> PyResult<Call> {
         let (started, terms) = self.start_middleware(py, &limits, timeout)?;
         Ok(self.decide(started, limits, async move |client, process, limits| {
-            let (admission, ticket) = prepay(&client, &borrowed(&limits), &terms).await?;
+            let (admission, ticket) = enter(&client, &borrowed(&limits), &terms).await?;
             let (decision, permit) = hand_over(process, &client, admission, None).await;
-            Ok((decision, permit, ticket.map(|ticket| Ticket::new(process, ticket))))
+            Ok((decision, permit, ticket.map(|ticket| Ticket::new(process, ticket, limits))))
         }))
     }
 

@@ -6,13 +6,20 @@ use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 use quorate_client::Error;
 
+use crate::admission::Ticket;
 use crate::arguments::LimitSpec;
 use crate::decision::Decision;
 use crate::error::raise;
+use crate::grants::Permit;
 
 /// The result of a call that makes a decision.
 pub(crate) trait Decided: for<'py> IntoPyObject<'py> + Send + 'static {
     fn is_degraded(&self) -> bool;
+
+    /// Returns whether the call has put its check off.
+    fn is_deferred(&self) -> bool {
+        false
+    }
 }
 
 impl Decided for Decision {
@@ -30,12 +37,13 @@ where
     }
 }
 
-impl<T, U> Decided for (Decision, T, U)
-where
-    Self: for<'py> IntoPyObject<'py> + Send + 'static,
-{
+impl Decided for (Decision, Permit, Option<Ticket>) {
     fn is_degraded(&self) -> bool {
         self.0.is_degraded()
+    }
+
+    fn is_deferred(&self) -> bool {
+        self.2.as_ref().is_some_and(|ticket| !ticket.deferred_limits().is_empty())
     }
 }
 
@@ -62,6 +70,7 @@ impl Observer {
         result: Result<impl Decided, Error>,
     ) -> PyResult<Py<PyAny>> {
         let is_wanted = self.has_hook.load(Ordering::Relaxed) || result.as_ref().is_ok_and(Decided::is_degraded);
+        let is_wanted = is_wanted && !result.as_ref().is_ok_and(Decided::is_deferred);
         let result = result.map_err(raise).and_then(|value| value.into_py_any(py));
         if is_wanted {
             let policies: Vec<_> = limits.iter().map(|one| one.policy.as_str()).collect();

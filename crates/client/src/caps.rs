@@ -64,12 +64,12 @@ pub(crate) const GUARD_SLOTS: usize = 16 * 1024;
 /// The most requests of one caller that such a limiter passes before it has charged them.
 #[cfg(feature = "tower")]
 pub(crate) const GUARD_MARGIN: u32 = 8;
-/// The shortest time for which it checks first, once a caller's limit has run low or could not be checked.
+/// The shortest time for which it asks the cluster first, once a caller's limit has run low or could not be checked.
 #[cfg(feature = "tower")]
 pub(crate) const GUARD_LOW_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest time that a request which it has denied waits for units that other requests may give back.
+/// The longest time that a further request waits for one of those to end, before it is checked first.
 #[cfg(feature = "tower")]
-pub(crate) const GUARD_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const GUARD_WAIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The largest body of a gRPC call that the layer reads to bind a request ID. It is tonic's default limit for a message.
 #[cfg(feature = "tonic")]

@@ -5,7 +5,7 @@
                   └── or else the ticket is charged when the response starts
 
 So a signed-in request makes one check, and one that a later limiter denies costs its address nothing. The native module
-defers only a few tickets of each key, and none near its limit. The guard checks any other request first.
+defers only a few tickets of each key, and no more than its units. Any other request waits briefly, or is checked first.
 """
 
 from collections.abc import Container, Iterable, Mapping

@@ -461,8 +461,9 @@ impl RateLimitLayer {
     /// Its limits join the check of the first inner layer, so a request that is denied there costs its address nothing. Any other
     /// request is charged in the background when its response starts, if necessary as a debt. Only a CORS preflight is free.
     ///
-    /// A process passes at most 8 requests of one address before it has charged them, and none once it has seen that fewer units
-    /// are left. It checks the others first. So an address exceeds its limit by at most 8 requests for each process.
+    /// A process passes at most 8 requests of one address that have neither reached an inner layer nor been charged, and no more than
+    /// the units that it knows to be left. So an address exceeds its limit by at most 8 requests for each process. A further request
+    /// waits up to 250 ms for its turn, and is then checked first.
     ///
     /// ```
     /// # fn f(client: quorate_client::Client) {

@@ -250,7 +250,7 @@ impl Rules {
         }
     }
 
-    /// Passes the request with a ticket, unless its caller is over the limit. The verdict has a decision only if it was checked.
+    /// Passes the request with a ticket, unless its caller is over the limit.
     pub(super) async fn guard_request(&self, request: &Parts) -> (Verdict, Option<Ticket>) {
         if self.is_skipped(request) {
             return (Verdict::Pass(None, None), None);
@@ -264,7 +264,7 @@ impl Rules {
         if let Some(ticket) = admission::defer(&self.client, &limits, &self.terms) {
             return (Verdict::Pass(None, None), Some(ticket));
         }
-        match Box::pin(admission::prepay(&self.client, &limits, &self.terms)).await {
+        match Box::pin(admission::enter(&self.client, &limits, &self.terms)).await {
             Ok((admission, ticket)) => (self.handle_admission(request, first, admission, None), ticket),
             Err(error) => (self.handle_error(request, first, error), None),
         }

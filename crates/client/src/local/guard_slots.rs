@@ -1,7 +1,7 @@
 //! [`GuardSlots`]: what one client knows about the callers of its limiters before authentication.
 //!
 //! A caller's limits select a slot by their hash. Nothing is evicted, and no caller can clear another's state, so memory is
-//! bounded and a collision only makes a request be checked first.
+//! bounded and a collision only makes a request wait, or ask the cluster first.
 
 use std::hash::{BuildHasher as _, Hash as _, Hasher as _, RandomState};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -20,13 +20,11 @@ pub(crate) struct GuardSlots {
 
 #[derive(Default)]
 pub(crate) struct Slot {
-    /// The requests that have passed without a check, and are not charged yet.
+    /// The requests that have passed without a check, and have neither reached a later limiter nor been charged.
     deferred: AtomicU32,
-    /// The requests that have been charged, and may still be refunded.
-    prepaid: AtomicU32,
-    /// The number of those refunds so far, and of deferred requests that have ended. It wraps around.
-    changes: AtomicU32,
-    /// The time until which every request is checked first, in milliseconds since the table was created.
+    /// How often the slot has been marked as low. It wraps around.
+    marks: AtomicU32,
+    /// The time until which every request must ask the cluster first, in milliseconds since the table was created.
     low_until_ms: AtomicU64,
     changed: Notify,
 }
@@ -53,19 +51,29 @@ impl GuardSlots {
     }
 
     pub(crate) fn is_low(&self, index: usize) -> bool {
-        let until = self.slots[index].low_until_ms.load(Ordering::Relaxed);
+        let until = self.slots[index].low_until_ms.load(Ordering::SeqCst);
         until > 0 && self.millis_after(Duration::ZERO) < until
     }
 
-    /// Makes the slot's requests be checked first until its limit has recovered, which takes `recovery`.
+    /// Makes the slot's requests ask the cluster first until its limit has recovered, which takes `recovery`.
     pub(crate) fn mark_low(&self, index: usize, recovery: Duration) {
         let until = self.millis_after(recovery.max(caps::GUARD_LOW_TIMEOUT));
-        self.slots[index].low_until_ms.fetch_max(until, Ordering::Relaxed);
+        self.slots[index].low_until_ms.fetch_max(until, Ordering::SeqCst);
+        self.slots[index].marks.fetch_add(1, Ordering::SeqCst);
+        self.slots[index].changed.notify_waiters();
     }
 
     fn millis_after(&self, wait: Duration) -> u64 {
         u64::try_from(self.created_at.elapsed().saturating_add(wait).as_millis()).unwrap_or(u64::MAX)
     }
+}
+
+/// The end of a wait for a place among a slot's deferred requests.
+pub(crate) enum Turn {
+    Deferred,
+    /// The caller may have fewer units than the wait has assumed.
+    Marked,
+    TimedOut,
 }
 
 impl Slot {
@@ -76,52 +84,29 @@ impl Slot {
     }
 
     pub(crate) fn end_deferred(&self) {
-        self.end(&self.deferred, true);
+        let before = self.deferred.fetch_sub(1, Ordering::SeqCst);
+        debug_assert!(before > 0, "each deferred request ends once");
+        self.changed.notify_one();
     }
 
-    pub(crate) fn start_prepaid(&self) {
-        self.prepaid.fetch_add(1, Ordering::SeqCst);
+    pub(crate) fn marks(&self) -> u32 {
+        self.marks.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn end_prepaid(&self, is_refunded: bool) {
-        self.end(&self.prepaid, is_refunded);
-    }
-
-    fn end(&self, count: &AtomicU32, is_change: bool) {
-        if is_change {
-            self.changes.fetch_add(1, Ordering::SeqCst);
-        }
-        let before = count.fetch_sub(1, Ordering::SeqCst);
-        debug_assert!(before > 0, "each request ends once");
-        if self.is_idle() {
-            self.changed.notify_waiters();
-        } else if is_change {
-            self.changed.notify_one();
-        }
-    }
-
-    fn is_idle(&self) -> bool {
-        self.prepaid.load(Ordering::SeqCst) == 0 && self.deferred.load(Ordering::SeqCst) == 0
-    }
-
-    pub(crate) fn changes(&self) -> u32 {
-        self.changes.load(Ordering::SeqCst)
-    }
-
-    /// Returns whether [`changes`](Self::changes) is no longer `seen`. Waits for that until `deadline`, unless the slot has no
-    /// requests.
-    pub(crate) async fn has_change_after(&self, seen: u32, deadline: Instant) -> bool {
-        while Instant::now() < deadline {
+    /// Like [`try_defer`](Self::try_defer), but waits until `deadline`, as long as [`marks`](Self::marks) is `seen`.
+    pub(crate) async fn wait_to_defer(&self, most: u32, seen: u32, deadline: Instant) -> Turn {
+        loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
-            let is_idle = self.is_idle();
-            if self.changes() != seen {
-                return true;
+            if self.marks() != seen {
+                return Turn::Marked;
             }
-            if is_idle || timeout_at(deadline, changed).await.is_err() {
-                break;
+            if self.try_defer(most) {
+                return Turn::Deferred;
+            }
+            if timeout_at(deadline, changed).await.is_err() {
+                return Turn::TimedOut;
             }
         }
-        false
     }
 }

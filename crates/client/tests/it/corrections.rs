@@ -124,7 +124,7 @@ async fn layer_bills_none_of_2000_requests_that_it_refuses() {
 #[tokio::test(start_paused = true)]
 async fn layer_charges_a_refused_request_id_anew_and_never_refunds_a_served_one() {
     let (cluster, client) = start().await;
-    let layer = RateLimitLayer::new(client, "quota")
+    let layer = RateLimitLayer::new(client.clone(), "quota")
         .key(Everyone)
         .request_id(|_: &Parts| Some("order".repeat(99)))
         .deadline(SECOND);

@@ -17,8 +17,10 @@ use tower::{Layer as _, ServiceExt as _, service_fn};
 const LIMIT: u64 = 20;
 const MARGIN: u64 = 8;
 const AUTHENTICATION: Duration = Duration::from_millis(5);
+const SLOW_AUTHENTICATION: Duration = Duration::from_millis(400);
 const POLICIES: &str = "policy = [
     { name = 'address', algorithm = 'token_bucket', capacity = 20, refill = '1/h' },
+    { name = 'refilling', algorithm = 'token_bucket', capacity = 100, refill = '5/s' },
     { name = 'blocking', algorithm = 'token_bucket', capacity = 20, refill = '1/h', block_for = '1d' },
     { name = 'user', algorithm = 'token_bucket', capacity = 1000, refill = '1/h' },
     { name = 'spent', algorithm = 'fixed_window', limit = 0, window = '1d' },
@@ -34,6 +36,7 @@ struct Process {
     inner: RateLimitLayer,
     /// The number of requests that have passed the guard.
     passed: Arc<AtomicU64>,
+    authentication: Duration,
 }
 
 impl Process {
@@ -42,16 +45,21 @@ impl Process {
         let by_user = |request: &Parts| Some(request.headers["user"].to_str().unwrap().to_owned());
         let inner =
             RateLimitLayer::new(client.clone(), "user").key(|_: &Parts| Some("7".into())).choose_policy(by_user);
-        Process { guard: RateLimitLayer::new(client, policy).key(Everyone), inner, passed: Arc::default() }
+        Process {
+            guard: RateLimitLayer::new(client, policy).key(Everyone),
+            inner,
+            passed: Arc::default(),
+            authentication: AUTHENTICATION,
+        }
     }
 
     async fn send(&self, user: Option<&str>) -> u16 {
-        let (inner, passed) = (self.inner.clone(), Arc::clone(&self.passed));
+        let (inner, passed, authentication) = (self.inner.clone(), Arc::clone(&self.passed), self.authentication);
         let authenticate = service_fn(move |request: Request<()>| {
             passed.fetch_add(1, Ordering::Relaxed);
             let handler = inner.layer(service_fn(async |_: Request<()>| Ok::<_, Infallible>(Response::new(()))));
             async move {
-                sleep(AUTHENTICATION).await;
+                sleep(authentication).await;
                 match request.headers().contains_key("user") {
                     true => handler.oneshot(request).await.map(|response| response.map(drop)),
                     false => Ok(Response::builder().status(401).body(()).unwrap()),
@@ -92,10 +100,13 @@ async fn flood_of_four_processes_gets_the_margin_once_and_pays_it_back() {
         }
         processes.iter().map(|process| process.passed.load(Ordering::Relaxed)).sum::<u64>()
     };
-    assert_eq!(flood().await, LIMIT + 4 * MARGIN);
-    for hour in 1..=4 * MARGIN + 3 {
+    let first = flood().await;
+    assert!((LIMIT + 1..=LIMIT + 4 * MARGIN).contains(&first), "{first}");
+    for hour in 1..=100 {
         sleep(Duration::from_secs(3_600)).await;
-        assert_eq!(flood().await, LIMIT + hour.max(4 * MARGIN), "after {hour} h");
+        // Each process can see the same unit.
+        let (passed, earned) = (flood().await, LIMIT + hour);
+        assert!((earned..=first.max(earned + 3)).contains(&passed), "{passed} after {hour} h");
     }
 }
 
@@ -109,7 +120,8 @@ async fn signed_in_request_makes_one_check_whether_or_not_the_inner_layer_names_
         }
         assert_eq!(process.send(Some("user")).await, 200);
         assert_eq!((left(&cluster, "address").await, cluster.asked("address", "everyone")), (LIMIT - 1, 1));
-        // Most of these are checked first.
+        // Most of these time out in the queue, and are checked first.
+        process.authentication = SLOW_AUTHENTICATION;
         let statuses = join_all((1..LIMIT).map(|_| process.send(Some("user")))).await;
         assert_eq!(statuses, vec![200; LIMIT as usize - 1], "{is_named}");
         assert_eq!(cluster.granted("address", "everyone"), LIMIT);
@@ -130,6 +142,31 @@ async fn users_denied_burst_neither_costs_nor_refuses_nor_blocks_a_colleague() {
         assert_eq!((&statuses[..100], statuses[100]), (&[429; 100][..], 200), "{policy} {used}");
         assert_eq!(left(&cluster, policy).await, LIMIT - used - 1, "{policy} {used}");
         assert_eq!(process.send(Some("user")).await, 200, "{policy} {used}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lasting_flood_of_denied_requests_takes_no_refill() {
+    let cluster = start();
+    let process = Process::new(&cluster, "refilling").await;
+    for _ in 0..95 {
+        assert_eq!(process.send(Some("user")).await, 200);
+    }
+    let began = tokio::time::Instant::now();
+    while began.elapsed() < Duration::from_secs(10) {
+        assert_eq!(join_all((0..100).map(|_| process.send(Some("spent")))).await, [429; 100]);
+    }
+    assert!(cluster.remaining("refilling", "everyone") >= Some(55));
+}
+
+#[tokio::test(start_paused = true)]
+async fn denied_burst_behind_slow_authentication_is_refunded_and_starts_no_block() {
+    for policy in ["address", "blocking"] {
+        let cluster = start();
+        let process = Process { authentication: SLOW_AUTHENTICATION, ..Process::new(&cluster, policy).await };
+        assert_eq!(join_all((0..100).map(|_| process.send(Some("spent")))).await, [429; 100]);
+        assert!(left(&cluster, policy).await >= LIMIT - 1, "a refund keeps the refill, which is a part of one unit");
+        assert_eq!(process.send(Some("user")).await, 200, "{policy}");
     }
 }
 

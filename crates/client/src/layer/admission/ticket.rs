@@ -1,20 +1,22 @@
 //! [`Ticket`]: what a request owes to the limiter before authentication.
 //!
 //! ```text
-//!                   ┌─ a later limiter checks it with its own limits ─► charged if all of them grant
-//!  defer ─► ticket ─┤
-//!                   └─ the request ends without one ─► charged in the background, or as a debt
+//!             ┌─ a later limiter checks it with its own limits ─► charged if all of them grant
+//!  deferred ──┤
+//!             └─ the request ends without one ─► charged in the background, or as a debt
 //!
-//!  prepay ─► charged ─► ticket ─── a later limiter refuses the request ─► refunded
+//!  prepaid ───── a later limiter refuses the request ─► refunded
 //! ```
 //!
-//! Invariants: each process has at most [`GUARD_MARGIN`](caps::GUARD_MARGIN) deferred tickets for one caller, and never more
-//! than the units that it knows the caller to have. Every ticket is charged unless it is waived or refused.
+//! A refund to a token bucket loses the refill since the charge. So a request is prepaid only if it cannot be deferred in time.
+//!
+//! Invariants: each process has at most [`GUARD_MARGIN`](caps::GUARD_MARGIN) deferred tickets of one caller that no later limiter
+//! has, and never more than the units that it knows the caller to have. Every ticket is charged unless it is waived or refused.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use quorate_core::{AlgorithmDef, DenialReason, LimitOptions, PolicyDef};
+use quorate_core::{AlgorithmDef, LimitOptions, PolicyDef};
 use tokio::time::Instant;
 
 use super::{Admission, Checks, Terms, unlimited};
@@ -22,16 +24,16 @@ use crate::caps;
 use crate::client::Client;
 use crate::dispatch::auto_refund::RefundGuard;
 use crate::error::Error;
-use crate::local::guard_slots::{GuardSlots, Slot};
+use crate::local::guard_slots::{GuardSlots, Turn};
 use crate::types::charge::Charge;
-use crate::types::check_spec::{Limit, limit};
-use crate::types::decision::{DecidedBy, Decision, LimitDecision};
+use crate::types::check_spec::{CheckSpec, Limit, limit};
+use crate::types::decision::{DecidedBy, Decision};
 
 /// The account of one request at one limiter. Dropping its last clone is like [`charge`](Self::charge).
 #[derive(Clone)]
 pub struct Ticket(Arc<Mutex<Option<Due>>>);
 
-/// Lets a request pass without a check. Returns `None` if it must [`prepay`] instead.
+/// Lets a request pass without a check. Returns `None` if it must [`enter`] instead.
 pub fn defer(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Option<Ticket> {
     let (slots, index) = slot_of(client, limits);
     let is_connected = client.dispatcher.engine.routes.load().is_some();
@@ -43,48 +45,62 @@ pub fn defer(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Option<Tic
     slots.get(index).try_defer(most).then(|| Ticket::new(client, limits, terms, index, Payment::Deferred))
 }
 
-/// Checks a request before it passes. A grant comes with a ticket, which holds its charge.
-///
-/// Requests that a later limiter is about to deny can use up the caller's units for a moment. So a denied request waits for
-/// those of this process to end. Under `block_for`, a denial would start a block, so they leave a floor, and the requests that
-/// need its units are deferred.
+/// Defers a request once its caller has the units and the margin for that, or else checks it. A grant comes with a ticket, and
+/// only a check with an admission that has limits.
 ///
 /// # Errors
-/// Fails if the check has no decision.
-pub async fn prepay(
-    client: &Client,
-    limits: &[Limit<'_>],
-    terms: &Terms,
-) -> Result<(Admission, Option<Ticket>), Error> {
+/// Fails if the cluster gives no decision.
+pub async fn enter(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Result<(Admission, Option<Ticket>), Error> {
     let (slots, index) = slot_of(client, limits);
-    let (slot, deadline) = (slots.get(index), Instant::now() + caps::GUARD_WAIT_TIMEOUT);
-    let needs_floor = |limit: &Limit<'_>| {
-        limit.options.floor.is_none() && client.dispatcher.with_policy(limit.policy, can_avoid_block) == Some(true)
-    };
-    let has_floor = limits.iter().any(needs_floor);
-    loop {
-        let changes = slot.changes();
-        let mut checked = limits.to_vec();
-        for limit in checked.iter_mut().filter(|limit| needs_floor(limit)) {
-            limit.options.floor = margin(limit.cost).into();
+    let (slot, mut deadline, mut checked) = (slots.get(index), None, limits.to_vec());
+    while client.dispatcher.engine.routes.load().is_some() {
+        let marks = slot.marks();
+        let most = if slots.is_low(index) { affordable(client, limits, terms).await? } else { caps::GUARD_MARGIN };
+        if most == 0 {
+            break;
         }
-        let mut admission = check_alone(client, checked, terms).await?;
-        let decision = &mut admission.decision;
-        learn(slots, index, decision, |_| true);
-        if decision.allowed {
-            slot.start_prepaid();
-            let payment = Payment::Prepaid { charge: decision.take_charge(), is_refunded: false };
-            return Ok((admission, Some(Ticket::new(client, limits, terms, index, payment))));
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + caps::GUARD_WAIT_TIMEOUT);
+        match slot.wait_to_defer(most, marks, deadline).await {
+            Turn::Deferred => {
+                let admission = Admission { decision: unlimited(), is_billed: false, permits: None };
+                return Ok((admission, Some(Ticket::new(client, limits, terms, index, Payment::Deferred))));
+            }
+            Turn::Marked if Instant::now() < deadline => {}
+            Turn::Marked | Turn::TimedOut => {
+                checked.iter_mut().for_each(|limit| avoid_block(client, limit));
+                break;
+            }
         }
-        // A request that has ended meanwhile may have taken a unit that this denial still counts.
-        let fitting = requests_in_floor(decision).saturating_sub(slot.changes().wrapping_sub(changes));
-        if has_floor && slot.try_defer(fitting) {
-            *decision = unlimited();
-            return Ok((admission, Some(Ticket::new(client, limits, terms, index, Payment::Deferred))));
-        }
-        if !slot.has_change_after(changes, deadline).await {
-            return Ok((admission, None));
-        }
+    }
+    let mut admission = check_alone(client, checked, terms).await?;
+    learn(slots, index, &admission.decision, |_| true);
+    let charge = admission.decision.take_charge();
+    let ticket =
+        admission.decision.allowed.then(|| Ticket::new(client, limits, terms, index, Payment::Prepaid(charge)));
+    Ok((admission, ticket))
+}
+
+/// Returns the number of requests that the caller can pay for, up to the margin. It is 0 if only a check can decide.
+async fn affordable(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Result<u32, Error> {
+    let mut spec: CheckSpec<'_> = limits.iter().cloned().collect();
+    spec.validate()?;
+    if client.dispatcher.cached_denial(&mut spec.clone(), Instant::now()).is_ok() {
+        return Ok(0);
+    }
+    let decision = Checks { client, terms, is_guards: &|_| true }.check(spec.peek(), None).await?;
+    if !decision.allowed || decision.cause().is_some() {
+        return Ok(0);
+    }
+    let enforced = decision.limits.iter().filter(|limit| !limit.shadow);
+    let fitting = enforced.filter_map(|limit| limit.remaining.checked_div(limit.cost)).min().unwrap_or(u64::MAX);
+    Ok(u32::try_from(fitting).unwrap_or(u32::MAX).clamp(1, caps::GUARD_MARGIN))
+}
+
+/// Prepaid requests that a later limiter is about to deny can use up the caller's units for a moment. They leave a floor, because
+/// a denial for that reason starts no block.
+fn avoid_block(client: &Client, limit: &mut Limit<'_>) {
+    if client.dispatcher.with_policy(limit.policy, can_avoid_block) == Some(true) {
+        limit.options.floor = limit.options.floor.max(margin(limit.cost).into());
     }
 }
 
@@ -96,16 +112,6 @@ pub fn can_avoid_block(policy: &PolicyDef) -> bool {
 /// Returns the units of the deferred requests that one process may have.
 fn margin(cost: u64) -> u64 {
     cost.saturating_mul(caps::GUARD_MARGIN.into())
-}
-
-/// Returns how many requests the floors of `denial` can pay for, or 0 if it has another reason too.
-fn requests_in_floor(denial: &Decision) -> u32 {
-    let fitting = |limit: &LimitDecision| match limit.reason() {
-        Some(DenialReason::Floor) => u32::try_from(limit.remaining / limit.cost.max(1)).unwrap_or(u32::MAX),
-        _ => 0,
-    };
-    let denying = denial.limits.iter().filter(|limit| !limit.allowed && !limit.shadow);
-    denying.map(fitting).min().unwrap_or(0).min(caps::GUARD_MARGIN)
 }
 
 /// Checks a ticket's limits in one check, whose whole charge is refundable.
@@ -124,10 +130,11 @@ fn slot_of<'a>(client: &'a Client, limits: &[Limit<'_>]) -> (&'a GuardSlots, usi
     (slots, slots.index_of(limits.iter().map(Limit::name)))
 }
 
-/// Marks the slot if `decision` shows that one of its limits could not pay for the margin.
+/// Marks the slot if `decision` shows that one of its limits could not pay for the margin. A denial by another limit has
+/// changed nothing, so it does not disturb the requests that wait.
 fn learn(slots: &GuardSlots, index: usize, decision: &Decision, is_own: impl Fn((&str, &str)) -> bool) {
     for limit in decision.limits.iter().filter(|limit| !limit.shadow && is_own((&limit.policy, &limit.key))) {
-        if !limit.allowed || limit.remaining < margin(limit.cost) {
+        if !limit.allowed || (decision.allowed && limit.remaining < margin(limit.cost)) {
             slots.mark_low(index, limit.reset_after.max(limit.retry_after.unwrap_or_default()));
         }
     }
@@ -136,8 +143,15 @@ fn learn(slots: &GuardSlots, index: usize, decision: &Decision, is_own: impl Fn(
 impl Ticket {
     fn new(client: &Client, limits: &[Limit<'_>], terms: &Terms, index: usize, payment: Payment) -> Ticket {
         let limits = limits.iter().map(OwnedLimit::new).collect();
-        let entry = Entry { client: client.clone(), limits, terms: *terms, index, payment };
+        let is_counted = matches!(payment, Payment::Deferred);
+        let entry = Entry { client: client.clone(), limits, terms: *terms, index, payment, is_counted };
         Ticket(Arc::new(Mutex::new(Some(Due(Some(entry))))))
+    }
+
+    /// Returns whether the ticket is open, and its request has not been charged.
+    pub fn is_deferred(&self) -> bool {
+        let due = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        due.as_ref().is_some_and(|due| matches!(due.entry().payment, Payment::Deferred))
     }
 
     /// Ends the ticket. A request that no limiter has checked is charged in the background.
@@ -156,10 +170,13 @@ impl Ticket {
     /// deny, so they join no check that does not name them.
     pub(super) fn take_over(&self, client: &Client, limits: &[Limit<'_>]) -> Option<Due> {
         let is_named = |own: &OwnedLimit| limits.iter().any(|limit| limit.name() == own.name());
-        self.take_if(|entry| {
+        let mut due = self.take_if(|entry| {
             Arc::ptr_eq(&entry.client.dispatcher, &client.dispatcher)
                 && (!entry.terms.shadow || entry.limits.iter().all(is_named))
-        })
+        })?;
+        // That check is exact, so the request needs no margin.
+        due.0.iter_mut().for_each(Entry::leave_slot);
+        Some(due)
     }
 
     fn take_if(&self, wanted: impl FnOnce(&Entry) -> bool) -> Option<Due> {
@@ -189,10 +206,10 @@ impl Due {
         for own in &entry.limits {
             match (limits.iter().position(|limit| limit.name() == own.name()), &entry.payment) {
                 (None, Payment::Deferred) => limits.push(own.borrowed()),
-                (Some(at), Payment::Prepaid { .. }) if limits[at].cost <= own.cost && limits.len() > 1 => {
+                (Some(at), Payment::Prepaid(_)) if limits[at].cost <= own.cost && limits.len() > 1 => {
                     limits.remove(at);
                 }
-                (Some(at), Payment::Prepaid { .. }) => limits[at].cost = limits[at].cost.saturating_sub(own.cost),
+                (Some(at), Payment::Prepaid(_)) => limits[at].cost = limits[at].cost.saturating_sub(own.cost),
                 _ => {}
             }
         }
@@ -212,25 +229,25 @@ impl Due {
 
 impl Drop for Due {
     fn drop(&mut self) {
-        // The slots bound the number of these tasks.
         if let Some(entry) = self.0.take().filter(|entry| matches!(entry.payment, Payment::Deferred)) {
             entry.client.dispatcher.background_refunds.runtime.clone().spawn(entry.charge_late());
         }
     }
 }
 
-/// A request that counts in its slot until this is dropped.
 struct Entry {
     client: Client,
     limits: Vec<OwnedLimit>,
     terms: Terms,
     index: usize,
     payment: Payment,
+    /// Whether the request is among the deferred ones of its slot.
+    is_counted: bool,
 }
 
 enum Payment {
     Deferred,
-    Prepaid { charge: Option<Charge>, is_refunded: bool },
+    Prepaid(Option<Charge>),
 }
 
 impl Entry {
@@ -238,19 +255,20 @@ impl Entry {
         self.limits.iter().any(|own| own.name() == name)
     }
 
-    fn slot(&self) -> &Slot {
-        slots_of(&self.client).get(self.index)
-    }
-
-    async fn refund(mut self) {
-        if let Payment::Prepaid { charge, is_refunded } = &mut self.payment {
-            let dispatcher = &self.client.dispatcher;
-            *is_refunded = true;
-            RefundGuard::new(dispatcher, charge.take()).refund(Instant::now() + caps::GUARD_WAIT_TIMEOUT).await;
+    fn leave_slot(&mut self) {
+        if std::mem::take(&mut self.is_counted) {
+            slots_of(&self.client).get(self.index).end_deferred();
         }
     }
 
-    /// Charges a request that has already passed. If that fails, the caller's next requests are checked first, and show why.
+    async fn refund(mut self) {
+        if let Payment::Prepaid(charge) = &mut self.payment {
+            let guard = RefundGuard::new(&self.client.dispatcher, charge.take());
+            guard.refund(Instant::now() + caps::GUARD_WAIT_TIMEOUT).await;
+        }
+    }
+
+    /// Charges a request that has already passed. If that fails, the caller's next requests ask the cluster first, and show why.
     async fn charge_late(self) {
         let (slots, limits) = (slots_of(&self.client), self.limits.iter().map(OwnedLimit::borrowed).collect());
         let Ok(Admission { decision, .. }) = check_alone(&self.client, limits, &self.terms).await else {
@@ -275,10 +293,7 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        match self.payment {
-            Payment::Deferred => self.slot().end_deferred(),
-            Payment::Prepaid { is_refunded, .. } => self.slot().end_prepaid(is_refunded),
-        }
+        self.leave_slot();
     }
 }
 
