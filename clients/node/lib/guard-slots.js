@@ -12,6 +12,8 @@ const MAX_DEFERRED = 8;
 const SHORTEST_LOW_MS = 60_000;
 /** The longest that a further request waits for its turn, before it is checked first. */
 const TURN_WAIT_MS = 250;
+/** The same in all, for a key with few units whose queue moves. */
+const LONGEST_WAIT_MS = 3000;
 
 /** @type {(limits: Api.Limit[], policy: string, key: string) => Api.Limit | undefined} */
 const find = (limits, policy, key) => limits.find((one) => one.policy === policy && String(one.key) === key);
@@ -39,6 +41,8 @@ function affordable(limits, peek) {
 class Slot {
   /** The requests that run uncharged and have reached no later limiter, or whose late charge is under way. */
   #deferred = 0;
+  /** How many of those have ended. */
+  #ended = 0;
   /** How often the slot has been marked as low. */
   #marks = 0;
   #lowUntil = -Infinity;
@@ -57,6 +61,7 @@ class Slot {
 
   endDeferred() {
     this.#deferred--;
+    this.#ended++;
     this.#waiters.values().next().value?.();
   }
 
@@ -68,19 +73,22 @@ class Slot {
    * @returns {Promise<"deferred" | "exhausted" | "timed out">}
    */
   async waitToDefer(limits, peek) {
-    let until;
-    do {
-      const marks = this.#marks;
+    let startedAt;
+    for (;;) {
+      const [marks, ended] = [this.#marks, this.#ended];
       const most = this.#isLow ? affordable(limits, await peek()) : MAX_DEFERRED;
       if (most === 0) return "exhausted";
-      until ??= performance.now() + TURN_WAIT_MS;
+      startedAt ??= performance.now();
+      // The last few units cannot pay for a queue, so such a key's requests wait as long as that moves.
+      const isShort = most < MAX_DEFERRED && performance.now() < startedAt + LONGEST_WAIT_MS;
+      const until = (isShort ? performance.now() : startedAt) + TURN_WAIT_MS;
       while (this.#marks === marks && this.#deferred >= most && performance.now() < until) await this.#change(until);
       if (this.#marks === marks && this.#deferred < most) {
         this.#deferred++;
         return "deferred";
       }
-    } while (performance.now() < until);
-    return "timed out";
+      if (performance.now() >= until && !(isShort && this.#ended !== ended)) return "timed out";
+    }
   }
 
   get #isLow() {

@@ -22,6 +22,8 @@ pub(crate) struct GuardSlots {
 pub(crate) struct Slot {
     /// The requests that have passed without a check, and have neither reached a later limiter nor been charged.
     deferred: AtomicU32,
+    /// How many of those have ended. It wraps around.
+    ended: AtomicU32,
     /// How often the slot has been marked as low. It wraps around.
     marks: AtomicU32,
     /// The time until which every request must ask the cluster first, in milliseconds since the table was created.
@@ -86,7 +88,12 @@ impl Slot {
     pub(crate) fn end_deferred(&self) {
         let before = self.deferred.fetch_sub(1, Ordering::SeqCst);
         debug_assert!(before > 0, "each deferred request ends once");
+        self.ended.fetch_add(1, Ordering::Relaxed);
         self.changed.notify_one();
+    }
+
+    pub(crate) fn ended(&self) -> u32 {
+        self.ended.load(Ordering::Relaxed)
     }
 
     pub(crate) fn marks(&self) -> u32 {

@@ -52,20 +52,24 @@ pub fn defer(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Option<Tic
 /// Fails if the cluster gives no decision.
 pub async fn enter(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Result<(Admission, Option<Ticket>), Error> {
     let (slots, index) = slot_of(client, limits);
-    let (slot, mut deadline, mut checked) = (slots.get(index), None, limits.to_vec());
+    let (slot, mut started, mut checked) = (slots.get(index), None, limits.to_vec());
     while client.dispatcher.engine.routes.load().is_some() {
-        let marks = slot.marks();
+        let (marks, ended) = (slot.marks(), slot.ended());
         let most = if slots.is_low(index) { affordable(client, limits, terms).await? } else { caps::GUARD_MARGIN };
         if most == 0 {
             break;
         }
-        let deadline = *deadline.get_or_insert_with(|| Instant::now() + caps::GUARD_WAIT_TIMEOUT);
+        let started = *started.get_or_insert_with(Instant::now);
+        // The last few units cannot pay for a queue, so such a caller's requests wait as long as that moves.
+        let is_short = most < caps::GUARD_MARGIN && started.elapsed() < caps::FAIL_CLOSED_DEADLINE;
+        let deadline = if is_short { Instant::now() } else { started } + caps::GUARD_WAIT_TIMEOUT;
         match slot.wait_to_defer(most, marks, deadline).await {
             Turn::Deferred => {
                 let admission = Admission { decision: unlimited(), is_billed: false, permits: None };
                 return Ok((admission, Some(Ticket::new(client, limits, terms, index, Payment::Deferred))));
             }
             Turn::Marked if Instant::now() < deadline => {}
+            Turn::TimedOut if is_short && slot.ended() != ended => {}
             Turn::Marked | Turn::TimedOut => {
                 checked.iter_mut().for_each(|limit| avoid_block(client, limit));
                 break;
