@@ -172,7 +172,7 @@ impl Dispatcher {
     #[inline]
     pub(crate) fn cached_denial(&self, spec: &mut CheckSpec<'_>, now: Instant) -> Result<Decision, Option<CacheMiss>> {
         let Some(denial_cache) = &self.denial_cache else { return Err(None) };
-        if spec.peek || self.engine.close.is_closed() {
+        if spec.peek || spec.skips_cache || self.engine.close.is_closed() {
             return Err(None);
         }
         let denial = denial_cache.get(spec, &self.engine.policy_version, now).map_err(Some)?;

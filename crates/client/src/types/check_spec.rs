@@ -141,6 +141,8 @@ pub struct CheckSpec<'a> {
     /// Whether the check has the default deadline of one that fails closed. It then ignores an open circuit breaker until
     /// that has become an outage.
     pub(crate) outwaits_election: bool,
+    /// Whether the denial cache must not answer, because the check is part of a request with an ID.
+    pub(crate) skips_cache: bool,
     /// Whether this is the reservation of a lease, which the leader refuses for a key with an override.
     pub(crate) is_lease: bool,
     /// Whether this is a peek whose denial is the answer to a check.

@@ -126,6 +126,8 @@ pub struct World {
     release: u32,
     /// The time at which the operator last tried to raise the cluster version.
     last_upgrade_at: i64,
+    /// How often each machine had started when the upgrade to the serving version began.
+    boots_before_upgrade: Vec<u64>,
 }
 
 /// Runs one world. The world is leaked, because dropping it is slow and its process exits after this one run.
@@ -201,6 +203,7 @@ impl World {
             last_request_at: 0,
             release,
             last_upgrade_at: 0,
+            boots_before_upgrade: Vec::new(),
         }
     }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use quorate_core::NodeId;
+use quorate_node::internals::control::SERVING_VERSION;
 use rand::RngExt as _;
 
 use super::World;
@@ -59,6 +60,10 @@ impl World {
         let is_full_before_init = why.contains("no space left on the disk") && !machine.was_initialized();
         // The nodes that have the snapshot may have been unreachable.
         let lacks_snapshot = is_fatal == Some(false) && why.contains("none could be fetched");
+        // The raise to the serving version does not wait for a node that is down, which must then refuse its old release.
+        let has_missed_raise = machine.release < SERVING_VERSION
+            && self.boots_before_upgrade.get(machine_id).is_some_and(|boots| *boots != machine.boots())
+            && why.contains("run a newer quorated on this node");
         let disk_errors = [
             ("the sync failed (injected)", Fault::SyncFailed),
             ("the disk cannot read this (injected)", Fault::ReadFailed),
@@ -71,6 +76,9 @@ impl World {
             self.shared.coverage.count(fault);
             self.schedule(restart_delay, Action::Start(machine_id));
         } else if is_full_before_init || lacks_snapshot {
+            self.schedule(restart_delay, Action::Start(machine_id));
+        } else if has_missed_raise {
+            self.machines[machine_id].release = SERVING_VERSION;
             self.schedule(restart_delay, Action::Start(machine_id));
         } else if is_fatal == Some(true) {
             self.shared.coverage.count(Fault::CorruptionDetected);

@@ -25,12 +25,15 @@ impl World {
         }
         let mut order = self.node_machines();
         order.shuffle(&mut self.random);
-        let boots = Vec::from_iter(self.machines.iter().map(NodeMachine::boots));
+        self.boots_before_upgrade = Vec::from_iter(self.machines.iter().map(NodeMachine::boots));
         let old_node_stayed_up = |world: &World| {
             world.machines.iter().enumerate().any(|(id, it)| {
                 // A machine that has lost its disk is in no cluster until it gets an ID.
                 let is_in_cluster = world.shared.nodes.get(id).is_some_and(|node| node.identify().node_id > 0);
-                is_in_cluster && it.release < SERVING_VERSION && it.is_up() && it.boots() == boots[id]
+                is_in_cluster
+                    && it.release < SERVING_VERSION
+                    && it.is_up()
+                    && it.boots() == world.boots_before_upgrade[id]
             })
         };
         for machine_id in order {

@@ -187,7 +187,7 @@ impl Checks<'_> {
         id: Option<RequestId>,
     ) -> Result<Decision, Error> {
         let (dispatcher, started) = (&self.client.dispatcher, Instant::now());
-        let mut rate = self.check(first, None).await?;
+        let mut rate = self.check(CheckSpec { skips_cache: id.is_some(), ..first }, None).await?;
         if !rate.allowed {
             return Ok(rate);
         }
