@@ -47,7 +47,8 @@ def policy_file(*changes: Changes) -> str:
         for name, twin in NGINX_POLICIES.items():
             nginx[twin] = {**recipe[name], "name": recipe[name]["name"].replace(name, twin)}
     return "".join(
-        "[[policy]]\n" + "".join(f"{field} = {json.dumps(value)}\n" for field, value in policy.items() if value is not None)
+        "[[policy]]\n"
+        + "".join(f"{field} = {json.dumps(value)}\n" for field, value in policy.items() if value is not None)
         for policy in (recipe | nginx).values()
     )
 

@@ -218,7 +218,9 @@ def test_failed_replay_leaves_a_served_order_billed(shop: Shop, bare: Order) -> 
 
 
 @pytest.mark.parametrize(("steps", "billed"), [(["500"], 0), (["raise"], 0), (["404"], 1), (["keep", "500"], 1)])
-def test_by_default_only_a_failure_of_the_server_is_free(shop: Shop, bare: Order, steps: list[str], billed: int) -> None:
+def test_by_default_only_a_failure_of_the_server_is_free(
+    shop: Shop, bare: Order, steps: list[str], billed: int
+) -> None:
     assert has_failed(shop.run(bare, *steps))
     shop.finish_refunds()
     shop.assert_billed(bare.customer, billed)

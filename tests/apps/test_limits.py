@@ -50,7 +50,10 @@ def assert_within_margin(statuses: Counter[int], passed: int, framework: str) ->
 
 def wait_for_charges(site: Site, source: str, left: int) -> None:
     """The guard charges some requests in the background."""
-    until("the address is charged", lambda: site.cluster.call("peek", policy="per-address", key=source, cost=0)["remaining"] <= left)
+    until(
+        "the address is charged",
+        lambda: site.cluster.call("peek", policy="per-address", key=source, cost=0)["remaining"] <= left,
+    )
 
 
 def run_beside(app: Application, interpreter: str, script: str, *arguments: str) -> list[str]:
@@ -144,7 +147,9 @@ def test_searches_count_by_user_and_against_the_user(app: Application) -> None:
 @pytest.mark.parametrize(
     ("path", "user", "status"), [("/items", "wrong", 401), ("/me", None, 401), ("/nowhere", None, 404)]
 )
-def test_refused_request_costs_its_address_once(site: Site, app: Application, path: str, user: str | None, status: int) -> None:
+def test_refused_request_costs_its_address_once(
+    site: Site, app: Application, path: str, user: str | None, status: int
+) -> None:
     source = new_address()
     assert app.statuses(ADDRESS_LIMIT - 2, path, source, user) == {status: ADDRESS_LIMIT - 2}
     wait_for_charges(site, source, 2)

@@ -9,14 +9,14 @@ const { INTERNALS } = require("./client.js");
 const { Connection, nodeResponse } = require("./connection.js");
 const { Ending, parseRefundOn } = require("./ending.js");
 const { QuorateError, withStatus } = require("./error.js");
-const { slotOf, withFloor } = require("./guard-slots.js");
+const { slotOf } = require("./guard-slots.js");
 const { stackedHeaders } = require("./headers.js");
 const { limitName } = require("./keys.js");
 const { hasToken } = require("./late-keys.js");
 const { flag, only } = require("./options.js");
 const { orderId } = require("./order-id.js");
 const { refusal } = require("./refusals.js");
-const { checkRequest } = require("./request-check.js");
+const { checkRequest, hold } = require("./request-check.js");
 const { RETURN_WAIT_MS } = require("./returns.js");
 const { RULE, selector } = require("./rules.js");
 const { Ticket } = require("./ticket.js");
@@ -137,11 +137,9 @@ function admitter(factory, settings, otherOptions = []) {
    */
   async function enter(slot, limits, mayDefer) {
     const internals = client[INTERNALS];
-    const turn = mayDefer && internals ? await slot.waitToDefer(limits, () => internals.peek(limits)) : undefined;
+    const turn = mayDefer && internals ? await slot.enter(limits, () => internals.peek(limits), () => hold(client, limits)) : undefined;
     if (turn === "deferred") return undefined;
-    // Requests that a later limiter is about to deny can use up the units for a moment, which must not start a block.
-    const checked = limits.map((limit) => (turn === "timed out" && internals?.policies.blocks(limit.policy) ? withFloor(limit) : limit));
-    return checkRequest(client, { limits: checked, guardLimits: checked, mayUndo: true, onDecision: (decision) => slot.record(limits, decision) });
+    return turn ?? checkRequest(client, { limits, guardLimits: limits, mayUndo: true, onDecision: (decision) => slot.record(limits, decision) });
   }
 
   /**
@@ -177,8 +175,9 @@ function admitter(factory, settings, otherOptions = []) {
     }
     if (outcome) admission = admissionOf(exchange, visit, limits, outcome);
     if (!admission.allowed) return admission;
-    const refund = outcome && (outcome.undo ?? (async () => {}));
-    const ticket = new Ticket(client, request, limits, slot, refund);
+    const { undo, keep } = outcome ?? {};
+    const endCharge = outcome && (async (/** @type {boolean} */ isCharged) => (isCharged ? keep?.() : undo?.()));
+    const ticket = new Ticket(client, request, limits, slot, endCharge);
     visit.tickets.push(ticket);
     if (!exchange.isWrapped) ticket.watch(nodeResponse(exchange.response));
     return { ...admission, ticket };

@@ -10,10 +10,12 @@ const SLOTS = 16_384;
 /** The most requests of one slot that run uncharged, and so the most by which a process lets a key exceed its limit. */
 const MAX_DEFERRED = 8;
 const SHORTEST_LOW_MS = 60_000;
-/** The longest that a further request waits for its turn, before it is checked first. */
-const TURN_WAIT_MS = 250;
-/** The same in all, for a key with few units whose queue moves. */
-const LONGEST_WAIT_MS = 3000;
+/** A window forgets a debt, and would otherwise give the margin anew each time. */
+const DEBT_LOW_MS = 86_400_000;
+/** How long a further request waits for its turn before it first tries to reserve its units, and before each later try. */
+const [TURN_WAIT_MS, RETRY_WAIT_MS] = [50, 250];
+/** The time after which it is refused if it finds only the margin's units, and the same while its queue moves. */
+const [STALLED_WAIT_MS, LONGEST_WAIT_MS] = [1000, 3000];
 
 /** @type {(limits: Api.Limit[], policy: string, key: string) => Api.Limit | undefined} */
 const find = (limits, policy, key) => limits.find((one) => one.policy === policy && String(one.key) === key);
@@ -66,28 +68,32 @@ class Slot {
   }
 
   /**
-   * Like `tryDefer`, but asks about a key that is low, and waits for a turn. A refund to a token bucket loses the refill since the
-   * charge, so a check first is the last resort.
+   * Like `tryDefer`, but asks about a key that is low, and waits for a turn. If that takes long, it calls `hold`.
+   * @template {{ decision: Api.Decision }} Outcome
    * @param {Api.Limit[]} limits
    * @param {() => Promise<Api.Decision>} peek
-   * @returns {Promise<"deferred" | "exhausted" | "timed out">}
+   * @param {() => Promise<Outcome | undefined>} hold Reserves the units, if it can.
+   * @returns {Promise<"deferred" | Outcome | undefined>} Undefined if only a check can decide.
    */
-  async waitToDefer(limits, peek) {
+  async enter(limits, peek, hold) {
     let startedAt;
     for (;;) {
       const [marks, ended] = [this.#marks, this.#ended];
       const most = this.#isLow ? affordable(limits, await peek()) : MAX_DEFERRED;
-      if (most === 0) return "exhausted";
+      if (most === 0) return undefined;
+      const until = performance.now() + (startedAt === undefined ? TURN_WAIT_MS : RETRY_WAIT_MS);
       startedAt ??= performance.now();
-      // The last few units cannot pay for a queue, so such a key's requests wait as long as that moves.
-      const isShort = most < MAX_DEFERRED && performance.now() < startedAt + LONGEST_WAIT_MS;
-      const until = (isShort ? performance.now() : startedAt) + TURN_WAIT_MS;
       while (this.#marks === marks && this.#deferred >= most && performance.now() < until) await this.#change(until);
       if (this.#marks === marks && this.#deferred < most) {
         this.#deferred++;
         return "deferred";
       }
-      if (performance.now() >= until && !(isShort && this.#ended !== ended)) return "timed out";
+      if (this.#marks !== marks && performance.now() < startedAt + STALLED_WAIT_MS) continue;
+      const outcome = await hold();
+      const longestMs = this.#ended === ended ? STALLED_WAIT_MS : LONGEST_WAIT_MS;
+      if (outcome?.decision.limits?.some((one) => one.reason === "floor") && performance.now() < startedAt + longestMs) continue;
+      if (outcome) this.record(limits, outcome.decision);
+      return outcome;
     }
   }
 
@@ -157,4 +163,4 @@ function slotOf(client, limits) {
   return (table.slots[(hash >>> 0) % SLOTS] ??= new Slot());
 }
 
-module.exports = { Slot, slotOf, withFloor };
+module.exports = { DEBT_LOW_MS, Slot, slotOf, withFloor };

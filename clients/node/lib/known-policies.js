@@ -1,4 +1,4 @@
-// What the client knows about each policy: how it decides in an outage, and whether it is billed, has permits or starts blocks.
+// What the client knows about each policy: how it decides in an outage, and whether it is billed, has permits or is a leaky bucket.
 //
 // Each decision's header `Quorate-Policies` has one item for each limit of the call, such as `open` or `closed;billed`.
 "use strict";
@@ -10,7 +10,7 @@ const MAX_POLICIES = 16_384;
 const REFRESH_INTERVAL_MS = 1000;
 
 /** @typedef {readonly { policy?: string }[]} Limits */
-/** @typedef {{ item: string, onUnavailable: string, isBilled: boolean, hasPermits: boolean, blocks: boolean }} Traits */
+/** @typedef {{ item: string, onUnavailable: string, isBilled: boolean, hasPermits: boolean, isPaced: boolean }} Traits */
 
 /**
  * @param {unknown} item Unknown parameters are ignored.
@@ -20,7 +20,7 @@ function parseItem(item) {
   if (typeof item !== "string") return undefined;
   const [onUnavailable, ...parameters] = item.split(";");
   if (!["open", "local", "closed"].includes(onUnavailable)) return undefined;
-  return { item, onUnavailable, isBilled: parameters.includes("billed"), hasPermits: parameters.includes("permit"), blocks: parameters.includes("blocks") };
+  return { item, onUnavailable, isBilled: parameters.includes("billed"), hasPermits: parameters.includes("permit"), isPaced: parameters.includes("paced") };
 }
 
 class KnownPolicies {
@@ -58,12 +58,9 @@ class KnownPolicies {
     return this.#traits.get(policy)?.hasPermits ?? false;
   }
 
-  /**
-   * Returns whether a denial under `policy` starts a block, unless a floor is its reason.
-   * @type {(policy: string) => boolean}
-   */
-  blocks(policy) {
-    return this.#traits.get(policy)?.blocks ?? false;
+  /** @type {(policy: string) => boolean} */
+  isPaced(policy) {
+    return this.#traits.get(policy)?.isPaced ?? false;
   }
 
   /** @type {(limits: Limits) => boolean} */

@@ -10,7 +10,8 @@ const { builtin } = require("./policy-cache.js");
 
 /** The most that the limiter itself reads, which it does only from a `Request` of `fetch`. */
 const MAX_BUFFERED_BYTES = 2 * 1024 * 1024;
-const BOUNDARY = /^multipart\/.*;\s*boundary=(?:"([^"]+)"|([^\s;]+))/i;
+/** It takes only a type that every parser reads alike. The caller chooses the boundary, and could otherwise hide a part of its order in that. */
+const BOUNDARY = /^multipart\/[\w-]+(?:;\s*charset=[\w-]+)?;\s*boundary=("?)([\w'+.=-]+)\1(?:;\s*charset=[\w-]+)?$/i;
 /** The types whose parsers can return an object without members. */
 const MAY_BE_EMPTY = /json|urlencoded/i;
 const REMEDY = "put the limiter after a parser that reads it, or make requestId return { id, bodyDigest }; nothing was charged";
@@ -39,10 +40,15 @@ function joinBytes(parts) {
  * @returns {Uint8Array | string}
  */
 function withoutBoundary(bytes, type) {
-  const [, quoted, boundary = quoted] = type.match(BOUNDARY) ?? [];
-  if (!boundary) return bytes;
-  // This encoding has a character for each byte. The list keeps the parts apart, so that moving a boundary changes the result.
-  return JSON.stringify(`\r\n${new TextDecoder("latin1").decode(bytes)}`.split(`\r\n--${boundary}`));
+  // The same bytes can be different orders as JSON and as a form.
+  const mediaType = type.split(";")[0].trim().toLowerCase();
+  const boundary = type.match(BOUNDARY)?.[2];
+  // This encoding has a character for each byte.
+  const text = boundary ? new TextDecoder("latin1").decode(bytes).trimEnd() : "";
+  const [first, last] = [`--${boundary}\r\n`, `\r\n--${boundary}--`];
+  if (!(text.startsWith(first) && text.endsWith(last))) return joinBytes([new TextEncoder().encode(`${mediaType}\n`), bytes]);
+  // The list keeps the parts apart, so that moving a boundary changes the result.
+  return JSON.stringify([mediaType, text.slice(first.length, -last.length).split(`\r\n${first}`)]);
 }
 
 /**
@@ -73,7 +79,7 @@ async function readCopy(request) {
 async function describeUpload(file) {
   const path = file.path || file.tempFilePath;
   let content = file.buffer ?? file.data;
-  if (typeof path === "string") {
+  if (path && typeof path === "string") {
     const hash = builtin("crypto").createHash("sha256");
     for await (const chunk of builtin("fs").createReadStream(path)) hash.update(chunk);
     content = hash.digest();
@@ -145,7 +151,7 @@ async function bodyOf(request) {
   const uploads = await Promise.all(files.filter((file) => typeof file === "object" && file !== null).map(describeUpload));
   // Express 4's parsers leave an empty object if there is no body, or if other middleware reads it.
   const isEmpty = body === undefined || (typeof body === "object" && body !== null && Object.keys(body).length === 0 && !MAY_BE_EMPTY.test(type));
-  if (!isEmpty || uploads.length > 0) return describe(body, uploads);
+  if (!isEmpty || uploads.length > 0) return describe(body ?? request.fields, uploads);
   if (hasBody(request, stream)) throw unseen("it was read, but is not in request.body");
   return "";
 }

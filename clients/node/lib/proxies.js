@@ -37,7 +37,8 @@ function parseProxies(option) {
   const networks = names.filter((name) => name !== UNIX).map((name) => {
     const network = parseNetwork(name);
     if (!network) throw new TypeError(`trustedProxies has ${JSON.stringify(name)}, which is no address, network or "unix"`);
-    if (network.hostBits >= 32n && contains([network], LOOPBACK)) {
+    // The largest private network is fc00::/7.
+    if (network.hostBits > (name.includes(":") ? 121n : 25n) || (network.hostBits >= 32n && contains([network], LOOPBACK))) {
       throw new TypeError(`trustedProxies has ${name}, which lets every caller choose its address; list only your proxies' networks`);
     }
     return network;

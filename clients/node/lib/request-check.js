@@ -10,12 +10,15 @@
 /** @import { Permit } from "./permits.js" */
 
 const { ABANDON, INTERNALS } = require("./client.js");
+const { withFloor } = require("./guard-slots.js");
 const { stackedHeaders } = require("./headers.js");
 const { FROM_MIDDLEWARE, REFUNDED_LATER } = require("./options.js");
 const { RETURN_WAIT_MS } = require("./returns.js");
 const { within } = require("./time.js");
 
 const MAX_LIMITS = 16;
+/** It outlasts an election. */
+const HOLD_TTL_MS = 10_000;
 
 /**
  * An application's own client has neither symbol, and so holds no permits and bills nothing.
@@ -35,6 +38,7 @@ const MAX_LIMITS = 16;
  * @property {Api.Decision} decision A grant has the limits of all parts, and is the object that refunds the refundable one.
  * @property {Permit} [permit] The caller must release it.
  * @property {{ limits: Api.Limit[], isBilled: boolean }} [refundable]
+ * @property {() => void} [keep] Settles a reservation in the background.
  * @property {() => Promise<unknown>} [undo] Refunds the counted part. It never rejects, and returns within a second.
  */
 
@@ -139,4 +143,26 @@ async function checkRequest(client, plan) {
   return { ...outcome, permit };
 }
 
-module.exports = { check, checkRequest };
+/**
+ * Reserves the units of a guard's request, because a refund of a check would lose a token bucket's refill since the charge. It leaves
+ * those of the margin, so that requests which a later limiter is about to deny neither get a colleague refused nor start a block.
+ * @param {any} client A `Client`.
+ * @param {Api.Limit[]} limits
+ * @returns {Promise<Outcome | undefined>} Undefined if only a check can decide, as in an outage.
+ */
+async function hold(client, limits) {
+  const { policies, peek } = client[INTERNALS];
+  if (limits.some(({ policy }) => policies.isPaced(policy))) return undefined;
+  // A reservation has no fallback, and a peek that is denied saves it.
+  const held = limits.map(withFloor);
+  const seen = await peek(held);
+  if (seen.degraded) return undefined;
+  if (!seen.allowed) return seen.limits?.some((/** @type {any} */ one) => one.reason === "floor") ? { decision: seen } : undefined;
+  const { handle, ...decision } = await client.reserveAll(held, { ttlMs: HOLD_TTL_MS });
+  const ignore = () => {};
+  // A reservation that is not corrected stays charged.
+  const keep = () => void client.settle(handle, limits.map(({ cost = 1 }) => cost)).catch(ignore);
+  return { decision, keep, undo: () => within(client.refund(handle).catch(ignore), RETURN_WAIT_MS) };
+}
+
+module.exports = { check, checkRequest, hold };

@@ -13,6 +13,7 @@
 /** @import { LimiterClient } from "./request-check.js" */
 
 const { Connection } = require("./connection.js");
+const { DEBT_LOW_MS } = require("./guard-slots.js");
 const { headerOf } = require("./headers.js");
 const { limitName } = require("./keys.js");
 const { check } = require("./request-check.js");
@@ -39,7 +40,7 @@ function namesIn(given) {
 class Ticket {
   #request;
   #slot;
-  #refund;
+  #endCharge;
   /** @type {"open" | "taken" | "closed"} */
   #state = "open";
 
@@ -48,14 +49,14 @@ class Ticket {
    * @param {unknown} request
    * @param {Api.Limit[]} limits
    * @param {Slot} slot It already counts this ticket, if that is deferred.
-   * @param {() => Promise<unknown>} [refund] Present if the ticket is prepaid.
+   * @param {(isCharged: boolean) => Promise<unknown>} [endCharge] Ends the charge of a prepaid ticket.
    */
-  constructor(client, request, limits, slot, refund) {
+  constructor(client, request, limits, slot, endCharge) {
     this.client = client;
     this.limits = limits;
     this.#request = request;
     this.#slot = slot;
-    this.#refund = refund;
+    this.#endCharge = endCharge;
   }
 
   /** Whether the request has been answered or has ended before any limiter took this ticket over. */
@@ -70,7 +71,7 @@ class Ticket {
    */
   takeOver(limits) {
     this.#state = "taken";
-    if (!this.#refund) {
+    if (!this.#endCharge) {
       // That check is exact, so the request needs no margin.
       this.#slot.endDeferred();
       const names = limits.map(limitName);
@@ -95,8 +96,8 @@ class Ticket {
    * @returns {Promise<void>} It never rejects.
    */
   async settle(isCharged) {
-    if (!this.#refund && this.#state !== "taken") this.#slot.endDeferred();
-    if (!isCharged) await this.#refund?.();
+    if (!this.#endCharge && this.#state !== "taken") this.#slot.endDeferred();
+    await this.#endCharge?.(isCharged);
   }
 
   /**
@@ -109,7 +110,7 @@ class Ticket {
     if (this.#state !== "open") return;
     this.#state = "closed";
     const isFree = status >= 200 && status < 300 && isPreflight(this.#request) && headerNames().some((name) => /^access-control-allow-/i.test(`${name}`));
-    void (isFree || this.#refund ? this.settle(!isFree) : this.#chargeLate());
+    void (isFree || this.#endCharge ? this.settle(!isFree) : this.#chargeLate());
   }
 
   /**
@@ -150,7 +151,8 @@ class Ticket {
    * @returns {Promise<void>} It rejects if the policy cannot be adjusted.
    */
   async #recordDebt({ policy, key, cost = 1 }) {
-    this.#slot.markLow((await this.client.adjust?.(policy, key, cost))?.resetAfterMs);
+    const adjusted = await this.client.adjust?.(policy, key, cost);
+    this.#slot.markLow(Math.max(adjusted?.resetAfterMs ?? 0, DEBT_LOW_MS));
   }
 }
 

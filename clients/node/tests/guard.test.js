@@ -35,7 +35,7 @@ class Site {
   key = randomUUID();
   checks = [];
   guesses = 0;
-  client = new Client({ url: cluster.url, timeoutMs: 20_000, onDecision: ({ call, policies }) => call === "check" && this.checks.push(policies.join()) });
+  client = new Client({ url: cluster.url, timeoutMs: 20_000, onDecision: ({ call, policies }) => ["check", "reserve"].includes(call) && this.checks.push(policies.join()) });
   outer = { client: this.client, policy: "address", key: () => this.key, ifUnchecked: true, skip: (request) => request.url.endsWith("/health") };
   inner = { client: this.client, policy: "user", key: () => this.key };
 

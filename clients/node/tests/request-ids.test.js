@@ -129,8 +129,14 @@ test("a Request of fetch is read from a copy, up to a bound", async () => {
   const request = (body) => new Request("http://localhost/a?b", { method: "POST", body });
   const idOf = async (body) => (await limit(request(body))).decision.requestId;
   await assertDistinct(idOf, [...PARSED, ...FORMS]);
-  const prefixed = ["POST", "/a?b", "1", "body"].map((part) => `${"\0".repeat(7)}${String.fromCharCode(part.length)}${part}`);
+  const prefixed = ["POST", "/a?b", "1", "text/plain\nbody"].map((part) => `${"\0".repeat(7)}${String.fromCharCode(part.length)}${part}`);
   assert.equal(await idOf("body"), `order:${createHash("sha256").update(prefixed.join("")).digest("hex")}`);
+  const hiding = async (topic) => {
+    const headers = { "content-type": `multipart/form-data; boundary=real; boundary=${topic}` };
+    const body = `--real\r\nname: topic\r\n\r\n\r\n--${topic}\r\n\r\n--real--`;
+    return (await limit(new Request("http://localhost/", { method: "POST", headers, body }))).decision.requestId;
+  };
+  assert.notEqual(await hiding("sales"), await hiding("costs"));
 
   const whole = request("body");
   assert.equal(await (await limit(whole, async () => new Response(await whole.text()))).text(), "body");

@@ -67,9 +67,21 @@ pub(crate) const GUARD_MARGIN: u32 = 8;
 /// The shortest time for which it asks the cluster first, once a caller's limit has run low or could not be checked.
 #[cfg(feature = "tower")]
 pub(crate) const GUARD_LOW_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest time that a further request waits for one of those to end, before it is checked first.
+/// The same once a caller has run up a debt. A window forgets that, and would otherwise give the margin anew each time.
 #[cfg(feature = "tower")]
-pub(crate) const GUARD_WAIT_TIMEOUT: Duration = Duration::from_millis(250);
+pub(crate) const GUARD_DEBT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// The time that a request beyond the margin waits for its turn, before it tries to reserve its units.
+#[cfg(feature = "tower")]
+pub(crate) const GUARD_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
+/// The same after an attempt that has found only the margin's units.
+#[cfg(feature = "tower")]
+pub(crate) const GUARD_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The time after which such a request is refused, unless its queue moves.
+#[cfg(feature = "tower")]
+pub(crate) const GUARD_STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The lifetime of its reservation, which outlasts an election.
+#[cfg(feature = "tower")]
+pub(crate) const GUARD_HOLD_TTL: Duration = Duration::from_secs(10);
 
 /// The largest body of a gRPC call that the layer reads to bind a request ID. It is tonic's default limit for a message.
 #[cfg(feature = "tonic")]

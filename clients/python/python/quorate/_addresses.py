@@ -100,7 +100,7 @@ def address_key(
     trusted_proxies: Sequence[str] | None, origin: Callable[[Request], Origin]
 ) -> Callable[[Request], str | None]:
     """Returns the default key function."""
-    if trusted_proxies is None:
+    if trusted_proxies is None or isinstance(trusted_proxies, int):
         raise InvalidError(_NO_PROXIES)
     addresses = Addresses(listed(trusted_proxies))
     return lambda request: addresses.key(origin(request))

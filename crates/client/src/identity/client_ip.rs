@@ -88,7 +88,7 @@ impl ClientIp {
     /// only networks that contain nothing but your proxies: a client in a trusted network can claim any address.
     ///
     /// # Errors
-    /// Fails if a network is malformed or has every address, or there are too many.
+    /// Fails if a network is malformed or larger than any private one, or there are too many.
     pub fn trusted<N: AsRef<str>>(networks: impl IntoIterator<Item = N>) -> Result<ClientIp, IdentityError> {
         let networks = networks.into_iter().take(caps::TRUSTED_NETWORKS + 1);
         let trusted = networks.map(|one| network(one.as_ref())).collect::<Result<Vec<_>, _>>()?;
@@ -271,7 +271,8 @@ fn network(text: &str) -> Result<IpNet, IdentityError> {
         ))
     })?;
     let network = unmapped(network);
-    if network.prefix_len() == 0 {
+    // The largest private network is fc00::/7.
+    if network.prefix_len() < 7 {
         let problem = "would let any caller choose its own address; list only the networks of your proxies";
         return Err(IdentityError::new(format!("trusting {text:?} {problem}")));
     }

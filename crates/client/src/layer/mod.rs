@@ -463,7 +463,7 @@ impl RateLimitLayer {
     ///
     /// A process passes at most 8 requests of one address that have neither reached an inner layer nor been charged, and no more than
     /// the units that it knows to be left. So an address exceeds its limit by at most 8 requests for each process. A further request
-    /// waits briefly for its turn, and is otherwise checked first.
+    /// waits briefly for its turn, and otherwise reserves its units first.
     ///
     /// ```
     /// # fn f(client: quorate_client::Client) {

@@ -234,7 +234,7 @@ fn trusted_networks_are_validated() {
         let error = ClientIp::trusted([bad]).unwrap_err().to_string();
         assert!(error.contains(&format!("{bad:?}")) && error.contains("10.0.0.0/8"), "{error}");
     }
-    for everyone in ["0.0.0.0/0", "::/0", "::ffff:0.0.0.0/96"] {
+    for everyone in ["0.0.0.0/0", "128.0.0.0/1", "::/0", "::ffff:0.0.0.0/96"] {
         assert!(
             ClientIp::trusted([everyone]).unwrap_err().to_string().contains("choose its own address"),
             "{everyone}"

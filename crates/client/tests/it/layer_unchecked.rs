@@ -22,6 +22,7 @@ const POLICIES: &str = "policy = [
     { name = 'address', algorithm = 'token_bucket', capacity = 20, refill = '1/h' },
     { name = 'refilling', algorithm = 'token_bucket', capacity = 100, refill = '5/s' },
     { name = 'blocking', algorithm = 'token_bucket', capacity = 20, refill = '1/h', block_for = '1d' },
+    { name = 'small', algorithm = 'sliding_log', limit = 5, window = '1m' },
     { name = 'user', algorithm = 'token_bucket', capacity = 1000, refill = '1/h' },
     { name = 'spent', algorithm = 'fixed_window', limit = 0, window = '1d' },
 ]";
@@ -160,13 +161,25 @@ async fn lasting_flood_of_denied_requests_takes_no_refill() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn denied_burst_behind_slow_authentication_is_refunded_and_starts_no_block() {
-    for policy in ["address", "blocking"] {
+async fn denied_burst_behind_slow_authentication_costs_nothing_and_refuses_no_colleague() {
+    for (policy, full) in [("address", LIMIT), ("blocking", LIMIT), ("refilling", 100)] {
         let cluster = start();
-        let process = Process { authentication: SLOW_AUTHENTICATION, ..Process::new(&cluster, policy).await };
-        assert_eq!(join_all((0..100).map(|_| process.send(Some("spent")))).await, [429; 100]);
-        assert!(left(&cluster, policy).await >= LIMIT - 1, "a refund keeps the refill, which is a part of one unit");
-        assert_eq!(process.send(Some("user")).await, 200, "{policy}");
+        let process = Process { authentication: SLOW_AUTHENTICATION / 4, ..Process::new(&cluster, policy).await };
+        let statuses =
+            join_all((0..=200).map(|nth| process.send(Some(if nth < 200 { "spent" } else { "user" })))).await;
+        assert_eq!((&statuses[..200], statuses[200]), (&[429; 200][..], 200), "{policy}");
+        assert!(cluster.remaining(policy, "everyone") >= Some(full - 1), "{policy}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_window_gives_the_margin_once() {
+    let cluster = start();
+    let process = Process::new(&cluster, "small").await;
+    for expected in [8, 13, 18, 23] {
+        join_all((0..50).map(|_| process.send(None))).await;
+        assert_eq!(process.passed.load(Ordering::Relaxed), expected);
+        sleep(Duration::from_secs(70)).await;
     }
 }
 
@@ -197,6 +210,12 @@ async fn route_without_a_limiter_fails_closed_in_an_outage() {
     assert_eq!(process.send(None).await, 401);
     sleep(Duration::from_secs(2)).await;
     assert_eq!(process.send(None).await, 503);
+}
+
+#[tokio::test(start_paused = true)]
+async fn misspelled_policy_fails_the_first_request() {
+    let cluster = start();
+    assert_eq!(Process::new(&cluster, "adress").await.send(None).await, 500);
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,8 +2,7 @@
 
 use http::{HeaderName, HeaderValue};
 use quorate_client::Client;
-use quorate_client::layer::admission::can_avoid_block;
-use quorate_core::{Mode, OnUnavailable, PolicyDef};
+use quorate_core::{AlgorithmDef, Mode, OnUnavailable, PolicyDef};
 
 use super::response::Response;
 
@@ -13,7 +12,7 @@ const POLICIES: HeaderName = HeaderName::from_static("quorate-policies");
 pub(super) fn add<'a>(client: &Client, policies: impl Iterator<Item = &'a str>, response: &mut Response) {
     let mut text = String::new();
     for name in policies {
-        let Some(item) = client.with_policy(name, |it| [fallback(it), parameter(it), blocks(it)]) else { return };
+        let Some(item) = client.with_policy(name, |it| [fallback(it), parameter(it)]) else { return };
         text.extend([if text.is_empty() { "" } else { ", " }].into_iter().chain(item));
     }
     if let Ok(value) = HeaderValue::try_from(text) {
@@ -33,10 +32,7 @@ fn parameter(policy: &PolicyDef) -> &'static str {
     match (policy.record_usage, policy.algorithm.is_concurrency()) {
         (true, _) => ";billed",
         (_, true) => ";permit",
+        _ if matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. }) => ";paced",
         _ => "",
     }
-}
-
-fn blocks(policy: &PolicyDef) -> &'static str {
-    if can_avoid_block(policy) { ";blocks" } else { "" }
 }

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 pub use self::order::order_id;
 use self::ticket::Due;
-pub use self::ticket::{Ticket, can_avoid_block, defer, enter};
+pub use self::ticket::{Ticket, defer, enter};
 use crate::calls::check::Check;
 use crate::calls::permit::Permit;
 use crate::client::Client;

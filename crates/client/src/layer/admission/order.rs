@@ -25,22 +25,35 @@ pub fn order_id(supplied: RequestId, method: &str, target: &[u8], content_type: 
     add(method.as_bytes());
     add(target);
     add(supplied.text.as_bytes());
-    if let Some(delimiter) = delimiter(content_type) {
-        let finder = memmem::Finder::new(&delimiter);
-        while let Some(at) = finder.find(rest) {
-            add(&rest[..at]);
-            rest = &rest[at + delimiter.len()..];
-        }
+    // The same bytes can be different orders as JSON and as a form.
+    add(content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase().as_bytes());
+    match parts(content_type, rest) {
+        Some(parts) => parts.into_iter().chain([&b"end of parts"[..]]).for_each(add),
+        None => add(rest),
     }
-    add(rest);
     RequestId { text: prefixed("order", &hash.finalize()), ..supplied }
 }
 
-/// Returns the text between the parts of a multipart body.
-fn delimiter(content_type: &str) -> Option<String> {
+/// Splits a multipart body. Returns `None` unless it is so regular that every parser splits it alike, because the caller chooses
+/// the boundary, and could otherwise hide a part of its order in that.
+fn parts<'a>(content_type: &str, body: &'a [u8]) -> Option<Vec<&'a [u8]>> {
     let media_type: mime::Mime = content_type.parse().ok()?;
-    let boundary = media_type.get_param(mime::BOUNDARY)?;
-    (media_type.type_() == mime::MULTIPART).then(|| format!("--{boundary}"))
+    let boundary = media_type.get_param(mime::BOUNDARY)?.as_str();
+    let is_plain = boundary.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"'+_-.=".contains(&byte));
+    let has_one = media_type.params().filter(|(name, _)| *name != mime::CHARSET).count() == 1;
+    if media_type.type_() != mime::MULTIPART || !is_plain || !has_one {
+        return None;
+    }
+    let body = body.strip_prefix(format!("--{boundary}\r\n").as_bytes())?;
+    let mut rest = body.trim_ascii_end().strip_suffix(format!("\r\n--{boundary}--").as_bytes())?;
+    let delimiter = format!("\r\n--{boundary}\r\n");
+    let (finder, mut parts) = (memmem::Finder::new(&delimiter), Vec::new());
+    while let Some(at) = finder.find(rest) {
+        parts.push(&rest[..at]);
+        rest = &rest[at + delimiter.len()..];
+    }
+    parts.push(rest);
+    Some(parts)
 }
 
 #[cfg(test)]
@@ -59,6 +72,7 @@ mod tests {
             id("a", "PUT", "/x", "", "1"),
             id("a", "POST", "/x?y", "", "1"),
             id("a", "POST", "/x", "", "2"),
+            id("a", "POST", "/x", "application/json", "1"),
             id("a1", "POST", "/x", "", ""),
         ];
         assert_eq!(std::collections::HashSet::from(ids.clone()).len(), ids.len());
@@ -73,5 +87,6 @@ mod tests {
         };
         assert_eq!(form("One", "", "cat"), form("another", "\"", "cat"));
         assert_ne!(form("One", "", "cat"), form("One", "", "dog"));
+        assert_ne!(form("cat", "", "a --cat"), form("dog", "", "a --dog"), "the boundary hides no text");
     }
 }

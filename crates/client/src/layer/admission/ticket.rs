@@ -8,7 +8,8 @@
 //!  prepaid ───── a later limiter refuses the request ─► refunded
 //! ```
 //!
-//! A refund to a token bucket loses the refill since the charge. So a request is prepaid only if it cannot be deferred in time.
+//! A request is prepaid only if it cannot be deferred in time. That takes a reservation, because a refund to a token bucket
+//! would lose the refill since the charge.
 //!
 //! Invariants: each process has at most [`GUARD_MARGIN`](caps::GUARD_MARGIN) deferred tickets of one caller that no later limiter
 //! has, and never more than the units that it knows the caller to have. Every ticket is charged unless it is waived or refused.
@@ -16,10 +17,11 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use quorate_core::{AlgorithmDef, LimitOptions, PolicyDef};
-use tokio::time::Instant;
+use quorate_core::{AlgorithmDef, DenialReason, LimitOptions, PolicyDef};
+use tokio::time::{Instant, timeout_at};
 
 use super::{Admission, Checks, Terms, unlimited};
+use crate::calls::reservation::Reservation;
 use crate::caps;
 use crate::client::Client;
 use crate::dispatch::auto_refund::RefundGuard;
@@ -36,10 +38,9 @@ pub struct Ticket(Arc<Mutex<Option<Due>>>);
 /// Lets a request pass without a check. Returns `None` if it must [`enter`] instead.
 pub fn defer(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Option<Ticket> {
     let (slots, index) = slot_of(client, limits);
-    let is_connected = client.dispatcher.engine.routes.load().is_some();
     let most = match terms.shadow {
         true => u32::MAX,
-        false if is_connected && !slots.is_low(index) => caps::GUARD_MARGIN,
+        false if are_known(client, limits) && !slots.is_low(index) => caps::GUARD_MARGIN,
         false => 0,
     };
     slots.get(index).try_defer(most).then(|| Ticket::new(client, limits, terms, index, Payment::Deferred))
@@ -52,36 +53,50 @@ pub fn defer(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Option<Tic
 /// Fails if the cluster gives no decision.
 pub async fn enter(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Result<(Admission, Option<Ticket>), Error> {
     let (slots, index) = slot_of(client, limits);
-    let (slot, mut started, mut checked) = (slots.get(index), None, limits.to_vec());
-    while client.dispatcher.engine.routes.load().is_some() {
+    let (slot, mut started) = (slots.get(index), None);
+    while are_known(client, limits) {
         let (marks, ended) = (slot.marks(), slot.ended());
         let most = if slots.is_low(index) { affordable(client, limits, terms).await? } else { caps::GUARD_MARGIN };
         if most == 0 {
             break;
         }
+        let wait = if started.is_none() { caps::GUARD_WAIT_TIMEOUT } else { caps::GUARD_RETRY_INTERVAL };
         let started = *started.get_or_insert_with(Instant::now);
-        // The last few units cannot pay for a queue, so such a caller's requests wait as long as that moves.
-        let is_short = most < caps::GUARD_MARGIN && started.elapsed() < caps::FAIL_CLOSED_DEADLINE;
-        let deadline = if is_short { Instant::now() } else { started } + caps::GUARD_WAIT_TIMEOUT;
-        match slot.wait_to_defer(most, marks, deadline).await {
+        match slot.wait_to_defer(most, marks, Instant::now() + wait).await {
             Turn::Deferred => {
-                let admission = Admission { decision: unlimited(), is_billed: false, permits: None };
-                return Ok((admission, Some(Ticket::new(client, limits, terms, index, Payment::Deferred))));
+                let ticket = Ticket::new(client, limits, terms, index, Payment::Deferred);
+                return Ok((admission_of(unlimited()), Some(ticket)));
             }
-            Turn::Marked if Instant::now() < deadline => {}
-            Turn::TimedOut if is_short && slot.ended() != ended => {}
-            Turn::Marked | Turn::TimedOut => {
-                checked.iter_mut().for_each(|limit| avoid_block(client, limit));
-                break;
-            }
+            Turn::Marked if started.elapsed() < caps::GUARD_STALL_TIMEOUT => continue,
+            Turn::Marked | Turn::TimedOut => {}
         }
+        if !limits.iter().all(|limit| client.dispatcher.with_policy(limit.policy, can_be_held) == Some(true)) {
+            break;
+        }
+        let reservation = hold(client, limits, terms).await?;
+        let decision = reservation.decision().clone_without_charge();
+        let longest = if slot.ended() == ended { caps::GUARD_STALL_TIMEOUT } else { caps::FAIL_CLOSED_DEADLINE };
+        if decision.reason() == Some(DenialReason::Floor) && started.elapsed() < longest {
+            continue;
+        }
+        learn(slots, index, &decision, |_| true);
+        let payment = decision.allowed.then(|| Payment::Prepaid(Some(Prepayment::Held(Box::new(reservation)))));
+        return Ok((admission_of(decision), payment.map(|payment| Ticket::new(client, limits, terms, index, payment))));
     }
-    let mut admission = check_alone(client, checked, terms).await?;
+    let mut admission = check_alone(client, limits.to_vec(), terms).await?;
     learn(slots, index, &admission.decision, |_| true);
-    let charge = admission.decision.take_charge();
-    let ticket =
-        admission.decision.allowed.then(|| Ticket::new(client, limits, terms, index, Payment::Prepaid(charge)));
+    let payment = Payment::Prepaid(admission.decision.take_charge().map(Prepayment::Charged));
+    let ticket = admission.decision.allowed.then(|| Ticket::new(client, limits, terms, index, payment));
     Ok((admission, ticket))
+}
+
+/// Returns whether the client has the policies. If not, only a check before the request can report that.
+fn are_known(client: &Client, limits: &[Limit<'_>]) -> bool {
+    limits.iter().all(|limit| client.dispatcher.with_policy(limit.policy, |_| ()).is_some())
+}
+
+fn admission_of(decision: Decision) -> Admission {
+    Admission { decision, is_billed: false, permits: None }
 }
 
 /// Returns the number of requests that the caller can pay for, up to the margin. It is 0 if only a check can decide.
@@ -100,17 +115,23 @@ async fn affordable(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Res
     Ok(u32::try_from(fitting).unwrap_or(u32::MAX).clamp(1, caps::GUARD_MARGIN))
 }
 
-/// Prepaid requests that a later limiter is about to deny can use up the caller's units for a moment. They leave a floor, because
-/// a denial for that reason starts no block.
-fn avoid_block(client: &Client, limit: &mut Limit<'_>) {
-    if client.dispatcher.with_policy(limit.policy, can_avoid_block) == Some(true) {
-        limit.options.floor = limit.options.floor.max(margin(limit.cost).into());
+/// Reserves the units of a request. It leaves those of the margin, so that requests which a later limiter is about to deny
+/// neither get a colleague refused nor start a block.
+async fn hold(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Result<Reservation, Error> {
+    let held = limits.iter().map(|limit| limit.clone().leave(limit.options.floor.max(margin(limit.cost).into())));
+    let mut reserve = client.reserve_all(held).ttl(caps::GUARD_HOLD_TTL);
+    if let Some(deadline) = terms.deadline {
+        reserve = reserve.deadline(deadline);
     }
+    if let Some(fallback) = terms.on_unavailable {
+        reserve = reserve.on_unavailable(fallback);
+    }
+    reserve.await
 }
 
-/// Returns whether `policy` has `block_for`, and takes a floor.
-pub fn can_avoid_block(policy: &PolicyDef) -> bool {
-    policy.block_for.is_some() && !matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. })
+/// Returns whether `policy` takes a reservation with a floor.
+fn can_be_held(policy: &PolicyDef) -> bool {
+    !matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. } | AlgorithmDef::Concurrency { .. })
 }
 
 /// Returns the units of the deferred requests that one process may have.
@@ -251,7 +272,13 @@ struct Entry {
 
 enum Payment {
     Deferred,
-    Prepaid(Option<Charge>),
+    Prepaid(Option<Prepayment>),
+}
+
+enum Prepayment {
+    Charged(Charge),
+    /// Dropping it settles it in full.
+    Held(Box<Reservation>),
 }
 
 impl Entry {
@@ -266,9 +293,15 @@ impl Entry {
     }
 
     async fn refund(mut self) {
-        if let Payment::Prepaid(charge) = &mut self.payment {
-            let guard = RefundGuard::new(&self.client.dispatcher, charge.take());
-            guard.refund(Instant::now() + caps::GUARD_WAIT_TIMEOUT).await;
+        let Payment::Prepaid(prepayment) = &mut self.payment else { return };
+        let deadline = Instant::now() + caps::GUARD_RETRY_INTERVAL;
+        // Both refunds go on in the background after the deadline.
+        match prepayment.take() {
+            Some(Prepayment::Charged(charge)) => {
+                drop(RefundGuard::new(&self.client.dispatcher, Some(charge)).refund(deadline).await)
+            }
+            Some(Prepayment::Held(reservation)) => drop(timeout_at(deadline, reservation.refund().into_future()).await),
+            None => {}
         }
     }
 
@@ -289,7 +322,7 @@ impl Entry {
             // A leaky bucket or a concurrency limit has no debts.
             let debt = self.client.adjust(&own.policy, &*own.key, i64::try_from(own.cost).unwrap_or(i64::MAX));
             if let Ok(adjusted) = debt.fail_fast().await {
-                slots.mark_low(self.index, adjusted.reset_after);
+                slots.mark_low(self.index, adjusted.reset_after.max(caps::GUARD_DEBT_TIMEOUT));
             }
         }
     }

@@ -300,7 +300,7 @@ async fn decision_says_what_each_policy_does_in_an_outage_and_whether_it_is_bill
     let all = [
         policy("a", "record_usage = true"),
         policy("b", "on_unavailable = 'fail_open'"),
-        policy("c", "on_unavailable = 'local', block_for = '1m'"),
+        "{ name = 'c', algorithm = 'leaky_bucket', queue = 9, rate = '1/s', on_unavailable = 'local' }".to_owned(),
         policy("d", "mode = 'shadow'"),
         "{ name = 'e', algorithm = 'concurrency', limit = 1, ttl = '1m' }".to_owned(),
     ];
@@ -309,6 +309,6 @@ async fn decision_says_what_each_policy_does_in_an_outage_and_whether_it_is_bill
     for status in [200, 429] {
         let answer = post(&api, "/v1/check", &[], &body).await;
         assert_eq!(answer.status, status);
-        assert_eq!(answer.headers["quorate-policies"], "open, closed;billed, local;blocks, open, closed;permit");
+        assert_eq!(answer.headers["quorate-policies"], "open, closed;billed, local;paced, open, closed;permit");
     }
 }
