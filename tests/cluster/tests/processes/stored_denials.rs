@@ -62,6 +62,7 @@ async fn assert_remedies_serve(client: &Client, admin: &Admin) {
         match remedy {
             Remedy::TopUp => {}
             Remedy::Unblock => {
+                admin.override_set(NewOverride::new(policy, &key).limit(2)).await.expect("the call succeeds");
                 _ = client.block(policy, &key, Duration::from_secs(3_000)).await.expect("the call succeeds")
             }
             _ => assert!(client.check(policy, &key).await.expect("the call succeeds").allowed),
@@ -75,12 +76,14 @@ async fn assert_remedies_serve(client: &Client, admin: &Admin) {
             }
             Remedy::Upgrade => _ = admin.plan_assign(Assignment::new(&*key, "pro")).await.expect("the call succeeds"),
             Remedy::Override => {
-                _ = admin.override_set(NewOverride::new(policy, &key).limit(2)).await.expect("the call succeeds")
+                _ = admin.override_set(NewOverride::new(policy, &key).limit(3)).await.expect("the call succeeds")
             }
             Remedy::Unblock => _ = admin.unblock(policy, &key).await.expect("the call succeeds"),
             Remedy::Reset => client.reset(policy, &key).await.expect("the call succeeds"),
         }
-        assert_eq!([status().await, status().await], [StatusCode::OK; 2], "{key}");
+        // A replay counts against a limit that is not billed, and a reset has left only one unit of that.
+        let replay = if matches!(remedy, Remedy::Reset) { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK };
+        assert_eq!([status().await, status().await], [StatusCode::OK, replay], "{key}");
         let totals = admin.usage_get("calls", &calls_key).await.expect("the call succeeds");
         assert_eq!(totals.iter().map(|total| total.used).sum::<u64>(), 1, "{key}");
     }
