@@ -146,7 +146,7 @@ def used(service: Service) -> int:
     return service.client.peek("address", ADDRESS, 0).used
 
 
-def test_concurrent_wrong_tokens_exceed_the_limit_by_at_most_the_margin(web: httpx.Client, service: Service) -> None:
+def test_concurrent_wrong_tokens_get_exactly_the_limit(web: httpx.Client, service: Service) -> None:
     service.may_authenticate.clear()
     with ThreadPoolExecutor(200) as pool:
         answers = [pool.submit(web.get, "/", headers={"token": "wrong"}) for _ in range(200)]
@@ -154,10 +154,10 @@ def test_concurrent_wrong_tokens_exceed_the_limit_by_at_most_the_margin(web: htt
             eventually(lambda: sum(one.done() for one in answers) + len(service.tokens) == 200)
         finally:
             service.may_authenticate.set()
-    reached = LIMIT + MARGIN
-    assert Counter(one.result().status_code for one in answers) == {401: reached, 429: 200 - reached}
-    assert (statuses(web, 1, token="ann"), len(service.tokens)) == ([429], reached)
-    eventually(lambda: used(service) == reached)
+    # The reservations leave the units of the requests that were deferred.
+    assert Counter(one.result().status_code for one in answers) == {401: LIMIT, 429: 200 - LIMIT}
+    eventually(lambda: used(service) == LIMIT)
+    assert (statuses(web, 1, token="ann"), len(service.tokens)) == ([429], LIMIT)
 
 
 def test_flood_of_an_unlisted_route_is_limited(web: httpx.Client, service: Service, caplog: Any) -> None:
