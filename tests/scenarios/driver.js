@@ -26,15 +26,18 @@ function clientOf(call) {
   return call.defaults ? defaultClient : client;
 }
 
+/** The call is in a header, because a repeat must have the same target. */
+const callOf = (request) => JSON.parse(decodeURIComponent(request.get("call")));
+
 /** Runs the middleware that the request's call describes. */
 function limit(request, response, next) {
-  const call = JSON.parse(request.query.call);
+  const call = callOf(request);
   const limits = [call, ...(call.also ?? [])].map(({ policy, key }) => ({ policy, key: () => key }));
   expressMiddleware({ client: clientOf(call), limits, requestId: () => call.id })(request, response, next);
 }
 
 async function handle(request, response) {
-  const call = JSON.parse(request.query.call);
+  const call = callOf(request);
   const report = (isServed) => console.log(JSON.stringify({ tag: call.tag, handler_serves: isServed }));
   report(true);
   if (call.work_ms) await sleep(call.work_ms);
@@ -71,8 +74,8 @@ async function make(call, signal) {
     case "refund":
       return { changed: await client.refund(grants.get(key), options) };
     case "serve": {
-      const query = `call=${encodeURIComponent(JSON.stringify(call))}`;
-      const response = await fetch(`http://127.0.0.1:${server.address().port}/?${query}`, { signal });
+      const headers = { call: encodeURIComponent(JSON.stringify(call)) };
+      const response = await fetch(`http://127.0.0.1:${server.address().port}/`, { headers, signal });
       return { status: response.status, retry_after: response.headers.get("retry-after"), detail: await response.text() };
     }
     default:

@@ -68,7 +68,8 @@ def serve_wsgi(client: quorate.Client, call: Json) -> Json:
     def start_response(status: str, headers: list[tuple[str, str]]) -> None:
         answer.update(status=int(status[:3]), retry_after=dict(headers).get("retry-after"))
 
-    list(wsgi.RateLimitMiddleware(handle, client, **settings(call))({"REQUEST_METHOD": "GET"}, start_response))
+    environ = {"REQUEST_METHOD": "GET", "PATH_INFO": "/"}
+    list(wsgi.RateLimitMiddleware(handle, client, **settings(call))(environ, start_response))
     return answer
 
 
@@ -96,7 +97,7 @@ async def serve_asgi(client: quorate.Client, call: Json) -> Json:
             answer.update(status=message["status"], retry_after=retry_after and retry_after.decode())
 
     middleware = asgi.RateLimitMiddleware(handle, client, **settings(call))
-    request = asyncio.create_task(middleware({"type": "http"}, receive, send))
+    request = asyncio.create_task(middleware({"type": "http", "path": "/"}, receive, send))
     try:
         await asyncio.shield(request)
     finally:

@@ -40,15 +40,13 @@ function joinBytes(parts) {
  * @returns {Uint8Array | string}
  */
 function withoutBoundary(bytes, type) {
-  // The same bytes can be different orders as JSON and as a form.
-  const mediaType = type.split(";")[0].trim().toLowerCase();
   const boundary = type.match(BOUNDARY)?.[2];
   // This encoding has a character for each byte.
   const text = boundary ? new TextDecoder("latin1").decode(bytes).trimEnd() : "";
   const [first, last] = [`--${boundary}\r\n`, `\r\n--${boundary}--`];
-  if (!(text.startsWith(first) && text.endsWith(last))) return joinBytes([new TextEncoder().encode(`${mediaType}\n`), bytes]);
+  if (!(text.startsWith(first) && text.endsWith(last))) return bytes;
   // The list keeps the parts apart, so that moving a boundary changes the result.
-  return JSON.stringify([mediaType, text.slice(first.length, -last.length).split(`\r\n${first}`)]);
+  return JSON.stringify(text.slice(first.length, -last.length).split(`\r\n${first}`));
 }
 
 /**

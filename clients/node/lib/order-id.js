@@ -2,6 +2,7 @@
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
+const { headerOf } = require("./headers.js");
 const { sha256 } = require("./keys.js");
 const { bodyOf, joinBytes } = require("./order-body.js");
 
@@ -43,7 +44,9 @@ async function orderId(request, supplied) {
   }
   const body = isOrder ? supplied.bodyDigest : await bodyOf(request);
   if (body === undefined) return { isTooLarge: true };
-  const parts = [String(request?.method ?? ""), targetOf(request), id, body];
+  // The same bytes can be different orders as JSON and as a form.
+  const mediaType = isOrder ? "" : (headerOf(request, "content-type") ?? "").split(";")[0].trim().toLowerCase();
+  const parts = [String(request?.method ?? ""), targetOf(request), id, mediaType, body];
   return { requestId: `order:${await sha256(joinBytes(parts.flatMap(withLength)))}` };
 }
 

@@ -129,7 +129,7 @@ test("a Request of fetch is read from a copy, up to a bound", async () => {
   const request = (body) => new Request("http://localhost/a?b", { method: "POST", body });
   const idOf = async (body) => (await limit(request(body))).decision.requestId;
   await assertDistinct(idOf, [...PARSED, ...FORMS]);
-  const prefixed = ["POST", "/a?b", "1", "text/plain\nbody"].map((part) => `${"\0".repeat(7)}${String.fromCharCode(part.length)}${part}`);
+  const prefixed = ["POST", "/a?b", "1", "text/plain", "body"].map((part) => `${"\0".repeat(7)}${String.fromCharCode(part.length)}${part}`);
   assert.equal(await idOf("body"), `order:${createHash("sha256").update(prefixed.join("")).digest("hex")}`);
   const hiding = async (topic) => {
     const headers = { "content-type": `multipart/form-data; boundary=real; boundary=${topic}` };
