@@ -5,7 +5,7 @@
 /** @import { LimiterClient, Outcome } from "./request-check.js" */
 /** @import { Visit } from "./visits.js" */
 
-const { INTERNALS } = require("./client.js");
+const { ABANDON, INTERNALS } = require("./client.js");
 const { Connection, nodeResponse } = require("./connection.js");
 const { Ending, parseRefundOn } = require("./ending.js");
 const { QuorateError, withStatus } = require("./error.js");
@@ -104,6 +104,9 @@ function admitter(factory, settings, otherOptions = []) {
   if (isGuard && refundOn) throw new TypeError("ifUnchecked excludes refundOn; give that to the limiter after authentication");
   /** Whether a token has reached the guard without its user, which shows that wrong ones do. */
   let precedesRefusals = false;
+  /** Whether a request has met a further limiter after this one. A refund is whole, so a guard's limits then need a check of their own. */
+  let isFollowed = false;
+  const onFollowed = () => void (isFollowed = client[ABANDON] !== undefined);
 
   /**
    * @param {Exchange} exchange
@@ -196,14 +199,16 @@ function admitter(factory, settings, otherOptions = []) {
     const order = bound.requestId === undefined ? undefined : { requestId: bound.requestId, requestTtlMs };
     await client[INTERNALS]?.probe.learn(selected);
 
-    const tickets = visit.tickets.filter((ticket) => ticket.client === client);
+    visit.tickets = visit.tickets.filter((ticket) => !ticket.isSettled);
+    const all = visit.tickets.filter((ticket) => ticket.client === client);
     // The request has been charged, and answered as after a timeout. Its handler must not run without these limits.
-    if (tickets.some((ticket) => ticket.isClosed)) return refusal("ended", selected);
-    visit.tickets = visit.tickets.filter((ticket) => ticket.client !== client);
+    if (all.some((ticket) => ticket.isClosed)) return refusal("ended", selected);
+    for (const ticket of all) ticket.onFollowed?.();
+    const tickets = all.filter((ticket) => ticket.isOpen);
     let limits = selected;
     for (const ticket of tickets) limits = ticket.takeOver(limits);
     if (limits.length === 0) {
-      for (const ticket of tickets) void ticket.settle(true);
+      for (const ticket of tickets) ticket.pay(undefined, onFollowed);
       return { allowed: true, headers: {} };
     }
     const guardNames = tickets.flatMap((ticket) => ticket.limits.map(limitName));
@@ -213,13 +218,14 @@ function admitter(factory, settings, otherOptions = []) {
 
     let outcome;
     try {
-      outcome = await checkRequest(client, { limits, guardLimits, order, refundsByStatus: refundOn !== undefined, onDecision });
+      outcome = await checkRequest(client, { limits, guardLimits, order, refundsByStatus: refundOn !== undefined, mayUndo: isFollowed, onDecision });
       if (order) outcome.decision.requestId = order.requestId;
       return admissionOf(exchange, visit, limits, outcome);
     } catch (error) {
       return refusalFor(error, limits);
     } finally {
-      for (const ticket of tickets) await ticket.settle(outcome?.decision.allowed === true);
+      if (outcome?.decision.allowed) for (const ticket of tickets) ticket.pay(outcome.undo, onFollowed);
+      else await Promise.all(all.map((ticket) => ticket.cancel()));
     }
   }
 

@@ -1,4 +1,4 @@
-// What the client knows about each policy: how it decides in an outage, and whether it is billed, has permits or is a leaky bucket.
+// What the client knows about each policy: how it decides in an outage, and whether it is billed, is a quota, has permits or is a leaky bucket.
 //
 // Each decision's header `Quorate-Policies` has one item for each limit of the call, such as `open` or `closed;billed`.
 "use strict";
@@ -10,7 +10,7 @@ const MAX_POLICIES = 16_384;
 const REFRESH_INTERVAL_MS = 1000;
 
 /** @typedef {readonly { policy?: string }[]} Limits */
-/** @typedef {{ item: string, onUnavailable: string, isBilled: boolean, hasPermits: boolean, isPaced: boolean }} Traits */
+/** @typedef {{ item: string, onUnavailable: string, isBilled: boolean, isQuota: boolean, hasPermits: boolean, isPaced: boolean }} Traits */
 
 /**
  * @param {unknown} item Unknown parameters are ignored.
@@ -20,7 +20,8 @@ function parseItem(item) {
   if (typeof item !== "string") return undefined;
   const [onUnavailable, ...parameters] = item.split(";");
   if (!["open", "local", "closed"].includes(onUnavailable)) return undefined;
-  return { item, onUnavailable, isBilled: parameters.includes("billed"), hasPermits: parameters.includes("permit"), isPaced: parameters.includes("paced") };
+  const has = (/** @type {string} */ name) => parameters.includes(name);
+  return { item, onUnavailable, isBilled: has("billed"), isQuota: has("quota"), hasPermits: has("permit"), isPaced: has("paced") };
 }
 
 class KnownPolicies {
@@ -61,6 +62,14 @@ class KnownPolicies {
   /** @type {(policy: string) => boolean} */
   isPaced(policy) {
     return this.#traits.get(policy)?.isPaced ?? false;
+  }
+
+  /**
+   * Returns whether `policy` is unknown, or is not billed and takes a day or more to recover.
+   * @type {(policy: string) => boolean}
+   */
+  mayBeQuota(policy) {
+    return this.#traits.get(policy)?.isQuota ?? true;
   }
 
   /** @type {(limits: Limits) => boolean} */

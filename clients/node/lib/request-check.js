@@ -1,9 +1,12 @@
-// Decides the limits of one request in up to three calls, of which each runs only if the earlier ones are granted:
+// Decides the limits of one request in up to four calls, of which each runs only if the earlier ones are granted:
 //
 //   part         limits                                           if a later part fails     after the handler
 //   permit       concurrency limits                               it is released            it is released
 //   counted      all others                                       it is refunded            it stays charged
-//   refundable   billed ones, or else those under the request ID                            `Ending` decides
+//   guarded      a guard's, if a later limiter may deny           it is refunded            it stays charged
+//   refundable   see `refundablePart`                                                       `Ending` decides
+//
+// Invariant: only the refundable part is under the customer's ID, so a replay counts against all other limits.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 /** @import { Internals } from "./client.js" */
@@ -30,7 +33,7 @@ const HOLD_TTL_MS = 10_000;
  * @property {Api.Limit[]} [guardLimits] Those of `limits` that are a guard's, and so neither billed nor refundable.
  * @property {{ requestId: string, requestTtlMs: number | undefined }} [order]
  * @property {boolean} [refundsByStatus]
- * @property {boolean} [mayUndo] Whether the caller may call `undo`.
+ * @property {boolean} [mayUndo] Whether the caller may call `undo`, so that `guardLimits` need a check of their own.
  * @property {(decision: Api.Decision) => void} [onDecision] Sees the decision of each part.
  */
 /**
@@ -39,7 +42,7 @@ const HOLD_TTL_MS = 10_000;
  * @property {Permit} [permit] The caller must release it.
  * @property {{ limits: Api.Limit[], isBilled: boolean }} [refundable]
  * @property {() => void} [keep] Settles a reservation in the background.
- * @property {() => Promise<unknown>} [undo] Refunds the counted part. It never rejects, and returns within a second.
+ * @property {() => Promise<unknown>} [undo] Refunds the guard's limits. It never rejects, and returns within a second.
  */
 
 /**
@@ -78,44 +81,73 @@ function refundableOptions(order) {
 }
 
 /**
+ * Chooses the limits that the request's ending may give back: the billed ones, or else the quotas of an order. Otherwise it
+ * chooses all or none of the limiter's own, without the order's ID.
+ * @param {LimiterClient} client
+ * @param {Api.Limit[]} limits
+ * @param {Plan} plan
+ * @returns {{ limits: Api.Limit[], isBilled: boolean, order?: Plan["order"] }}
+ */
+function refundablePart(client, limits, { guardLimits = [], order, refundsByStatus }) {
+  const policies = client[INTERNALS]?.policies;
+  const own = limits.filter((limit) => !guardLimits.includes(limit));
+  const billed = own.filter((limit) => policies?.isBilled([limit]));
+  if (billed.length > 0) return { limits: billed, isBilled: true, order };
+  const quotas = order ? own.filter(({ policy }) => policies?.mayBeQuota(policy) ?? true) : [];
+  if (quotas.length > 0) return { limits: quotas, isBilled: false, order };
+  return { limits: refundsByStatus || limits.length > MAX_LIMITS ? own : [], isBilled: false };
+}
+
+/**
+ * @param {LimiterClient} client
+ * @param {Api.Decision} grant
+ * @returns {Promise<unknown>} It never rejects.
+ */
+function giveBack(client, grant) {
+  // In an outage, every refusal would wait in vain.
+  return within(Promise.resolve(client[ABANDON]?.(grant)), grant.degraded ? 0 : RETURN_WAIT_MS);
+}
+
+/**
  * @param {LimiterClient} client
  * @param {Api.Limit[]} limits Those of `plan` that are in no permit.
  * @param {Plan} plan
  * @returns {Promise<Outcome>}
  */
-async function checkParts(client, limits, { guardLimits = [], order, refundsByStatus, mayUndo, onDecision }) {
-  const internals = client[INTERNALS];
-  const own = limits.filter((limit) => !guardLimits.includes(limit));
-  const billed = own.filter((limit) => internals?.policies.isBilled([limit]));
-  const isBilled = billed.length > 0;
-  const isSplit = order !== undefined || refundsByStatus || limits.length > MAX_LIMITS;
-  const refundable = isBilled || !isSplit ? billed : own;
-  const counted = limits.filter((limit) => !refundable.includes(limit));
+async function checkParts(client, limits, plan) {
+  const { guardLimits = [], mayUndo, onDecision } = plan;
+  const { order, ...refundable } = refundablePart(client, limits, plan);
+  const guarded = mayUndo ? limits.filter((limit) => guardLimits.includes(limit)) : [];
+  const counted = limits.filter((limit) => !guarded.includes(limit) && !refundable.limits.includes(limit));
+  const parts = [counted, guarded, refundable.limits].filter((part) => part.length > 0);
 
-  /** @type {Outcome | undefined} */
-  let first;
-  if (counted.length > 0) {
-    // With `true`, the check gets a short-lived ID of the client's own, by which it can be refunded.
-    const grant = await check(client, counted, { refundIfLate: mayUndo || refundable.length > 0 ? true : "gateway" });
-    onDecision?.(grant);
-    // In an outage, every refusal would wait in vain.
-    const undo = () => within(Promise.resolve(client[ABANDON]?.(grant)), grant.degraded ? 0 : RETURN_WAIT_MS);
-    // A handler cannot refund a copy.
-    first = { decision: guardLimits.length > 0 ? { ...grant } : grant, undo };
-    if (!grant.allowed || refundable.length === 0) return first;
-  }
-
-  let decision;
+  /** @type {Api.Decision[]} */
+  const grants = [];
   try {
-    await internals?.returns.of(refundable);
-    decision = await check(client, refundable, refundableOptions(order));
-    onDecision?.(decision);
+    for (const part of parts) {
+      const isRefundable = part === refundable.limits;
+      if (isRefundable) await client[INTERNALS]?.returns.of(part);
+      // With `true`, the check gets a short-lived ID of the client's own, by which it can be refunded.
+      const refundIfLate = part === guarded || parts.length > 1 ? true : "gateway";
+      const decision = await check(client, part, isRefundable ? refundableOptions(order) : { refundIfLate });
+      onDecision?.(decision);
+      if (!decision.allowed) return { decision };
+      grants.push(decision);
+    }
   } finally {
-    if (!decision?.allowed) await first?.undo?.();
+    if (grants.length < parts.length) await Promise.all(grants.map((grant) => giveBack(client, grant)));
   }
-  if (!decision.allowed) return { decision };
-  if (first) merge(decision, first.decision);
-  return { decision, refundable: { limits: refundable, isBilled }, undo: first?.undo };
+
+  const last = grants[grants.length - 1];
+  const isRefundable = refundable.limits.length > 0;
+  // A handler cannot refund a copy.
+  const decision = isRefundable || guardLimits.length === 0 ? last : { ...last };
+  for (const earlier of grants.slice(0, -1)) merge(decision, earlier);
+  /** @type {Outcome} */
+  const outcome = { decision };
+  if (isRefundable) outcome.refundable = refundable;
+  if (guarded.length > 0) outcome.undo = () => giveBack(client, grants[parts.indexOf(guarded)]);
+  return outcome;
 }
 
 /**
@@ -153,7 +185,7 @@ async function checkRequest(client, plan) {
 async function hold(client, limits) {
   const { policies, peek } = client[INTERNALS];
   if (limits.some(({ policy }) => policies.isPaced(policy))) return undefined;
-  // A reservation has no fallback, and a peek that is denied saves it.
+  // A reservation has no fallback, and a peek that is denied saves it. The slot has peeked only if it is low, before its wait, and without the floor.
   const held = limits.map(withFloor);
   const seen = await peek(held);
   if (seen.degraded) return undefined;

@@ -1,5 +1,5 @@
-// The refunds and releases that middleware has under way. A request waits for those of its keys, so that an immediate retry
-// finds its units although no response waits for them.
+// The refunds, releases and late charges that middleware has under way. A request waits for those of its keys, so that an immediate
+// retry finds its units although no response waits for them. Closing the client waits for all.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 /** @import { Breaker } from "./breaker.js" */

@@ -3,6 +3,7 @@
 //   the ticket ends as                                  deferred                           prepaid
 //   a later limiter takes it over, and grants           it has joined that check           it stays charged
 //   that limiter denies, or gets no decision            it costs nothing                   it is refunded
+//   it grants, and a further limiter does not           it is refunded, if it has `undo`   it is refunded
 //   a CORS preflight succeeds                           it costs nothing                   it is refunded
 //   any other response starts, or the request ends      it is charged in the background    it stays charged
 //
@@ -12,6 +13,7 @@
 /** @import { Slot } from "./guard-slots.js" */
 /** @import { LimiterClient } from "./request-check.js" */
 
+const { INTERNALS } = require("./client.js");
 const { Connection } = require("./connection.js");
 const { DEBT_LOW_MS } = require("./guard-slots.js");
 const { headerOf } = require("./headers.js");
@@ -41,8 +43,13 @@ class Ticket {
   #request;
   #slot;
   #endCharge;
-  /** @type {"open" | "taken" | "closed"} */
+  /** @type {"open" | "taken" | "paid" | "settled" | "closed"} */
   #state = "open";
+  /**
+   * Tells the limiter that has granted this ticket that another one follows it.
+   * @type {(() => void) | undefined}
+   */
+  onFollowed;
 
   /**
    * @param {LimiterClient} client
@@ -64,8 +71,16 @@ class Ticket {
     return this.#state === "closed";
   }
 
+  get isOpen() {
+    return this.#state === "open";
+  }
+
+  get isSettled() {
+    return this.#state === "settled";
+  }
+
   /**
-   * Hands the ticket to a later limiter, which must then call `settle`.
+   * Hands the ticket to a later limiter, which must then call `pay` or `cancel`.
    * @param {Api.Limit[]} limits Those of that limiter.
    * @returns {Api.Limit[]} The limits that it must check.
    */
@@ -91,26 +106,39 @@ class Ticket {
   }
 
   /**
-   * Ends the ticket without a check of its own.
-   * @param {boolean} isCharged
-   * @returns {Promise<void>} It never rejects.
+   * Records the grant of the limiter that has taken the ticket over.
+   * @param {(() => Promise<unknown>) | undefined} undo Refunds the limits that have joined its check.
+   * @param {() => void} onFollowed
+   * @returns {void}
    */
-  async settle(isCharged) {
-    if (!this.#endCharge && this.#state !== "taken") this.#slot.endDeferred();
-    await this.#endCharge?.(isCharged);
+  pay(undo, onFollowed) {
+    this.#state = "paid";
+    this.#endCharge ??= async (isCharged) => isCharged || undo?.();
+    this.onFollowed = onFollowed;
   }
 
   /**
-   * Ends the ticket, unless a limiter has taken it over.
+   * Ends a ticket that is taken or paid, as a limiter has refused its request.
+   * @returns {Promise<void>} It never rejects.
+   */
+  async cancel() {
+    if (!this.isSettled) await this.#settle(false);
+  }
+
+  /**
+   * Ends the ticket, unless a limiter is checking it.
    * @param {number} [status] Absent if the request has ended without a response.
    * @param {() => unknown[]} [headerNames] Returns those of the response.
    * @returns {void}
    */
   close(status = 0, headerNames = () => []) {
+    if (this.#state === "paid") void this.#settle(true);
     if (this.#state !== "open") return;
     this.#state = "closed";
     const isFree = status >= 200 && status < 300 && isPreflight(this.#request) && headerNames().some((name) => /^access-control-allow-/i.test(`${name}`));
-    void (isFree || this.#endCharge ? this.settle(!isFree) : this.#chargeLate());
+    if (this.#endCharge) return this.#track(this.#endCharge(!isFree));
+    if (isFree) this.#slot.endDeferred();
+    else this.#track(this.#chargeLate());
   }
 
   /**
@@ -129,6 +157,17 @@ class Ticket {
     };
     connection.watchHandshake(() => this.close());
     connection.onClose(() => this.close());
+  }
+
+  /** @param {boolean} isCharged */
+  #settle(isCharged) {
+    this.#state = "settled";
+    return this.#endCharge?.(isCharged);
+  }
+
+  /** @param {Promise<unknown>} work Closing the client waits for it. */
+  #track(work) {
+    this.client[INTERNALS]?.returns.add(this.limits, work);
   }
 
   async #chargeLate() {

@@ -8,7 +8,7 @@
 /**
  * @typedef {object} Visit
  * @property {{ client: object, limits: Api.Limit[] }[]} seen The limits of each limiter that the request has passed.
- * @property {Ticket[]} tickets Those that no limiter has taken over.
+ * @property {Ticket[]} tickets Those of the request's guards, until a limiter finds them settled.
  * @property {Ending[]} endings The grants whose bills depend on how the request ends.
  * @property {Proxies} [proxies] Those of the latest limiter that has a list.
  */

@@ -16,6 +16,7 @@ const POLICIES = `policy = [
   { name = "last", algorithm = "fixed_window", limit = 1, calendar = "month", record_usage = true },
   { name = "rate", algorithm = "sliding_log", limit = 100, window = "1h" },
   { name = "single", algorithm = "sliding_log", limit = 1, window = "1h" },
+  { name = "daily", algorithm = "sliding_log", limit = 100, window = "24h" },
   { name = "one", algorithm = "concurrency", limit = 1, ttl = "1h" },
 ]`;
 
@@ -80,6 +81,24 @@ test("a replay counts against the rate, and the handler sees one decision", asyn
   assert.deepEqual([first.replayed, replay.replayed, replay.requestId], [undefined, true, first.requestId]);
   assert.deepEqual([replay.limits.map((one) => one.policy), replay.remaining, replay.headers["x-ratelimit-remaining"]], [["paid", "rate"], 98, "98"]);
   assert.deepEqual(await customer.used("paid", "rate"), [1, 2]);
+});
+
+test("without a billed limit, an ID covers only the quotas, and a refund gives back only those", async (context) => {
+  const customer = new Customer();
+  const url = await start(context, customer.limiter(["daily", "rate"], { refundOn: [404] }));
+  for (const [code, order] of [[200, "a"], [200, "a"], [200, "a"], [404, "b"]]) assert.equal(await status(`${url}/${code}`, { headers: { order } }), code);
+  assert.deepEqual(await customer.used("daily", "rate"), [1, 4]);
+  assert.equal(await status(`${url}/404`), 404);
+  assert.deepEqual(await customer.used("daily", "rate"), [1, 4]);
+});
+
+test("under a rate alone, each repeat is charged, and refundOn refunds the whole check", async (context) => {
+  const customer = new Customer();
+  const url = await start(context, customer.limiter(["single", "rate"], { refundOn: [404] }));
+  const headers = { order: "a" };
+  assert.deepEqual([await status(`${url}/404`, { headers }), await customer.used("single", "rate")], [404, [0, 0]]);
+  assert.match((await (await fetch(`${url}/200`, { headers })).json()).requestId, /^order:/);
+  assert.equal(await status(`${url}/200`, { headers }), 429);
 });
 
 test("a refusal by either part, or by a later limiter, has left the bill and its own limits uncharged", async (context) => {

@@ -25,7 +25,7 @@ const { serve, startCluster, until } = require("./cluster.js");
 const { captureWarnings } = require("./warnings.js");
 
 const POLICIES = `policy = [
-    { name = "monthly", algorithm = "sliding_log", limit = 1000, window = "1h" },
+    { name = "monthly", algorithm = "sliding_log", limit = 1000, window = "24h" },
     { name = "paid", algorithm = "fixed_window", limit = 1000, calendar = "month", record_usage = true },
     { name = "single", algorithm = "sliding_log", limit = 1, window = "1h" },
     { name = "pace", algorithm = "leaky_bucket", queue = 50, rate = "1/h" },

@@ -20,6 +20,7 @@ const POLICIES = `policy = [
   { name = "address", algorithm = "sliding_log", limit = ${LIMIT}, window = "1h" },
   { name = "user", algorithm = "sliding_log", limit = 2, window = "1h" },
   { name = "blocking", algorithm = "sliding_log", limit = ${LIMIT}, window = "1h", block_for = "24h" },
+  { name = "wide", algorithm = "sliding_log", limit = 1000, window = "1h" },
   { name = "one", algorithm = "concurrency", limit = 1, ttl = "1h" },
   { name = "paid", algorithm = "fixed_window", limit = 1000, calendar = "month", record_usage = true },
 ]`;
@@ -196,12 +197,19 @@ for (const [kind, isFull] of [["deferred", false], ["prepaid", true]]) {
     }
   });
 
-  test(`a ${kind} ticket stays charged after a refund by status, and for a replay`, async (context) => {
+  test(`a ${kind} ticket stays charged after a refund by status, and for a repeat`, async (context) => {
     const site = new Site();
     const limit = expressMiddleware({ ...site.inner, refundOn: [404], requestId: (request) => request.headers.order });
     const url = await guarded(context, site, isFull, limit, (request, response) => response.sendStatus(Number(request.url.slice(1))));
     const statuses = [await status(`${url}/404`), await status(`${url}/200`, { order: "a" }), await status(`${url}/200`, { order: "a" })];
-    assert.deepEqual([statuses, await site.used(), await site.used("user")], [[404, 200, 200], 3, 1]);
+    assert.deepEqual([statuses, await site.used(), await site.used("user")], [[404, 200, 200], 3, 2]);
+  });
+
+  test(`a ${kind} ticket costs nothing if the second of two later limiters denies, and the first stays charged`, async (context) => {
+    const site = new Site();
+    const url = await guarded(context, site, isFull, expressMiddleware({ ...site.inner, policy: "wide" }), expressMiddleware(site.inner), end);
+    assert.deepEqual([await status(url), await status(url), await burst(10, url)], [200, 200, { 429: 10 }]);
+    assert.deepEqual([await site.used(), await site.used("wide")], [2, 12]);
   });
 
   test(`a ${kind} ticket is free only for a preflight that CORS has answered`, async (context) => {
@@ -225,6 +233,24 @@ test("near the limit, a denied user's requests charge nothing first, and a colle
   assert.equal(site.checks.filter((policies) => policies === "address").length, 1);
   assert.equal(await status(url), 200);
   await until(async () => (await site.used()) === LIMIT - 1);
+});
+
+test("a limiter that another follows stays uncharged if the address is denied", async (context) => {
+  const site = new Site();
+  const url = await guarded(context, site, false, expressMiddleware({ ...site.inner, policy: "wide" }), expressMiddleware(site.inner), end);
+  assert.equal(await status(url), 200);
+  await site.client.check("address", site.key, { cost: LIMIT - 1 });
+  assert.deepEqual([await status(url), await site.used("wide"), await site.used("user")], [429, 1, 1]);
+});
+
+test("closing the client waits for a late charge", async (context) => {
+  const site = new Site();
+  const url = await guarded(context, site, false, end);
+  const check = site.client.check.bind(site.client);
+  site.client.check = (...args) => sleep(300).then(() => check(...args));
+  assert.equal(await status(url), 200);
+  await site.client.close();
+  assert.deepEqual(site.checks, ["address"]);
 });
 
 test("a stream is charged when it starts, and a hang-up when it happens", async (context) => {

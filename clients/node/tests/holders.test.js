@@ -10,7 +10,7 @@ const { Client, expressMiddleware, requestLimiter } = require("..");
 const { serve, startCluster, until } = require("./cluster.js");
 
 const POLICIES = `policy = [
-    { name = "monthly", algorithm = "sliding_log", limit = 1000, window = "1h" },
+    { name = "monthly", algorithm = "sliding_log", limit = 1000, window = "24h" },
     { name = "burst", algorithm = "sliding_log", limit = 1, window = "1s" },
     { name = "pace", algorithm = "leaky_bucket", queue = 50, rate = "1/h" },
     { name = "jobs", algorithm = "concurrency", limit = 1, ttl = "1h" },
