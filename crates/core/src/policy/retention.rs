@@ -18,12 +18,11 @@ impl PolicyDef {
     /// ```
     ///
     /// # Errors
-    /// Fails if the policy is invalid, if a window of it or of a plan is so short that a key cannot keep enough totals
-    /// for a default, or if a plan replaces the calendar by which usage is recorded.
+    /// Fails if the policy is invalid, if its window is so short that a key cannot keep enough totals
+    /// for a default, or if a plan changes the windows by which usage is recorded.
     pub fn with_retention(self) -> Result<PolicyDef, PolicyProblems> {
         self.validate()?;
-        let windows = self.plans.iter().filter_map(|plan| plan.numbers.window).chain(self.algorithm.window());
-        let shortest = windows.min().unwrap_or_default();
+        let window = self.algorithm.window().unwrap_or_default();
         let completed = self.clone().with_any_retention();
         let fields = [
             ("final_after", self.final_after, completed.final_after, caps::CLOSING_WINDOWS, "open to corrections"),
@@ -31,23 +30,24 @@ impl PolicyDef {
         ];
         let mut problems = Vec::new();
         for (field, given, default, count, purpose) in fields {
-            let most = Micros(shortest.0.saturating_mul(count as i64));
+            let most = Micros(window.0.saturating_mul(count as i64));
             if let (None, Some(default)) = (given, default.filter(|default| *default > most)) {
                 let message = format!(
-                    "a key keeps {count} totals {purpose}, so a window of {shortest} is too short for the default {field} \
+                    "a key keeps {count} totals {purpose}, so a window of {window} is too short for the default {field} \
                      of {default}; set {field}, which can cover \"{most}\", or use a longer window"
                 );
                 problems.push(FieldProblem { field, message });
             }
         }
-        let has_periods = self.record_usage && self.algorithm.calendar().is_some();
-        for limit in self.plans.iter().filter(|limit| has_periods && limit.numbers.window.is_some()) {
+        let has_calendar = self.algorithm.calendar().is_some();
+        let is_other = |own: Micros| self.record_usage && (has_calendar || own != window);
+        for limit in self.plans.iter().filter(|limit| limit.numbers.window.is_some_and(is_other)) {
             let message = format!(
-                "the window of plan {:?} would end a key's billing period early, and leaving the plan would start another; \
-                 put that window in a second policy",
+                "the window of plan {:?} differs from the one by which usage is recorded, so a key that changes plans could \
+                 get a period's allowance twice; put that window in a second policy",
                 limit.plan
             );
-            problems.push(FieldProblem { field: "calendar", message });
+            problems.push(FieldProblem { field: if has_calendar { "calendar" } else { "window" }, message });
         }
         PolicyProblems::check(problems).map(|()| completed)
     }

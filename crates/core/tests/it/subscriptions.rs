@@ -149,8 +149,13 @@ fn window_that_would_cut_a_recorded_total_is_refused() {
         let text = format!("override = [{{ policy = 'p', key = 'k', window = '{window}' }}]\n{policy}");
         assert_eq!(read(&text).is_err_and(|it| it[0].message.contains("a lasting window")), is_refused, "{text}");
     }
-    let problems = read(&BILLED.replace("limits.p = {}", "limits.p.window = '3h'")).unwrap_err();
-    assert!(problems[0].message.contains("the window of plan \"free\""), "{problems:?}");
+    for (policy, window, is_refused) in
+        [(BILLED, "1d", true), (&daily, "2s", true), (&daily, "2d", true), (&daily, "1d", false)]
+    {
+        let result = read(&policy.replace("limits.p = {}", &format!("limits.p.window = '{window}'")));
+        let problem = result.err().map(|problems| problems[0].message.contains("the window of plan \"free\""));
+        assert_eq!(problem, is_refused.then_some(true), "{window}");
+    }
 }
 
 #[test]
