@@ -10,6 +10,8 @@ pub mod framing;
 pub mod problem;
 #[doc(hidden)]
 pub mod rpc;
+#[doc(hidden)]
+pub mod timeout;
 pub mod trailers;
 
 /// Version 1 of the protocol.

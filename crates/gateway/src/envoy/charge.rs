@@ -39,8 +39,8 @@ pub(super) fn is_one_check(requested: &RequestLimits, admits_all: bool) -> bool 
         && !(1..hits.len()).any(|at| hits[at].same_as.is_none() && is_repeat(at))
 }
 
-/// Charges all hits or none.
-pub(super) async fn at_once(client: &Client, hits: &mut [Hit]) -> Result<(), Error> {
+/// Charges all hits or none. A policy's fallback decides within `timeout`.
+pub(super) async fn at_once(client: &Client, hits: &mut [Hit], timeout: Option<Duration>) -> Result<(), Error> {
     if hits.is_empty() {
         return Ok(());
     }
@@ -48,6 +48,10 @@ pub(super) async fn at_once(client: &Client, hits: &mut [Hit]) -> Result<(), Err
     let names_policy = hits.iter().any(Hit::names_policy);
     if names_policy {
         check = check.max_delay(Duration::ZERO);
+    }
+    // A longer timeout cuts only the wait of a policy that fails closed, and Envoy treats its error as it does a timeout.
+    if let Some(timeout) = timeout.filter(|timeout| *timeout < client.default_deadline()) {
+        check = check.deadline(timeout);
     }
     let result = check.await;
     for hit in hits.iter_mut() {

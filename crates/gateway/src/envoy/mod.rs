@@ -233,19 +233,20 @@ impl Rls {
         self.0.config.load().as_ref().is_some_and(|config| !config.is_empty())
     }
 
-    async fn decide(&self, request: &RateLimitRequest) -> Result<Answer, CallError> {
-        let requested = self.charge(request).await.inspect_err(|error| self.record_failure(error))?;
+    /// `timeout` is the time in which the caller needs the answer.
+    async fn decide(&self, request: &RateLimitRequest, timeout: Option<Duration>) -> Result<Answer, CallError> {
+        let requested = self.charge(request, timeout).await.inspect_err(|error| self.record_failure(error))?;
         Ok(response::answer(request, requested, &self.0.settings, &self.0.stats))
     }
 
-    async fn charge(&self, request: &RateLimitRequest) -> Result<RequestLimits, CallError> {
+    async fn charge(&self, request: &RateLimitRequest, timeout: Option<Duration>) -> Result<RequestLimits, CallError> {
         let Shared { settings, client, config, stats, reports, .. } = &*self.0;
         let mut requested = RequestLimits::new(request, config.load().as_deref(), settings, stats, client)?;
         // Their policy may be about to arrive. Otherwise the queue counts them as lost.
         reports.defer_all(&requested.missing);
         let admits_all = settings.shadow_mode;
         if charge::is_one_check(&requested, admits_all) {
-            charge::at_once(client, &mut requested.hits).await?;
+            charge::at_once(client, &mut requested.hits, timeout).await?;
             return Ok(requested);
         }
         // The steps get their own task, because Envoy cancels a call when its timeout passes.
@@ -283,7 +284,7 @@ impl RateLimitService for Rls {
         request: Request<RateLimitRequest>,
     ) -> Result<Response<RateLimitResponse>, Status> {
         let start = Instant::now();
-        let result = self.decide(request.get_ref()).await;
+        let result = self.decide(request.get_ref(), quorate_proto::timeout::for_handler(request.metadata())).await;
         self.0.stats.record_call(start.elapsed());
         let answer = result.map_err(|error| {
             let mut status = Status::unknown(error.to_string());

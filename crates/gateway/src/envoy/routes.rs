@@ -102,7 +102,7 @@ async fn json(rls: &Rls, request: Request) -> Result<Response, JsonError> {
             |error| if error.is::<LengthLimitError>() { JsonError::TooLarge } else { JsonError::Unreadable(error) },
         )?;
     let request = decode(&body.to_bytes())?;
-    let answer = rls.decide(&request).await?;
+    let answer = rls.decide(&request, None).await?;
     let is_denied = answer.response.overall_code() == Code::OverLimit;
     let status = if is_denied { StatusCode::TOO_MANY_REQUESTS } else { StatusCode::OK };
     let body = encode(&answer.response).map_err(JsonError::Conversion)?;

@@ -14,9 +14,9 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
-use super::timeout;
 use crate::caps;
 use crate::metrics::reason_of_status;
+use quorate_proto::timeout;
 
 /// What the answer to a call says about the service that callers get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

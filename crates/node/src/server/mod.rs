@@ -20,7 +20,6 @@ mod grpc;
 mod handshake;
 pub(crate) mod memory_budget;
 mod metrics_http;
-pub(crate) mod timeout;
 
 pub use file_limit::connection_limit;
 pub(crate) use grpc::serve;

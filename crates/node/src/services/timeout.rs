@@ -4,17 +4,12 @@
 
 use std::time::Duration;
 
+use quorate_proto::timeout;
 use tonic::metadata::MetadataMap;
 
-use crate::server::timeout;
-
-/// Returns 7/8 of the caller's timeout, which leaves time for the response to arrive, but at most `max`.
+/// Returns the time in which to answer the call, but at most `max`.
 pub(super) fn handler_timeout(metadata: &MetadataMap, max: Duration) -> Duration {
-    caller_timeout(metadata).map_or(max, |timeout| (timeout - timeout / 8).min(max))
-}
-
-pub(super) fn caller_timeout(metadata: &MetadataMap) -> Option<Duration> {
-    timeout::parse(metadata.get(timeout::HEADER)?.to_str().ok()?)
+    timeout::for_handler(metadata).map_or(max, |timeout| timeout.min(max))
 }
 
 #[cfg(test)]

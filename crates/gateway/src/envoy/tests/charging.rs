@@ -237,7 +237,7 @@ async fn missing_policy_fails_a_call_that_no_other_rule_can_deny() {
         let status = service.call(request(descriptors)).await.unwrap_err();
         assert!(status.message().contains("\"absent\" does not exist"), "{status}");
     }
-    let answer = service.rls.decide(&request("lost=a ten=a")).await.unwrap();
+    let answer = service.rls.decide(&request("lost=a ten=a"), None).await.unwrap();
     assert_eq!(answer.unserved, Some(Reason::UnknownPolicy));
 }
 
@@ -284,4 +284,18 @@ async fn denied_request_in_steps_does_not_drain_a_bucket() {
     assert_eq!(answer, "OVER_LIMIT 1 over");
     service.cluster.advance(Duration::from_secs(59));
     assert_eq!(service.cluster.remaining("bucket", "d|soft=a"), Some(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn fallback_answers_within_the_default_timeout_of_envoy() {
+    let service = Service::new("  - {key: open, rate_limit: {policy: open, past_use: false}}").await;
+    let open = BUCKET.replace("\"bucket\"", "\"open\"\non_unavailable = \"fail_open\"");
+    service.apply(&open).await;
+    service.expect(&[("open=a", "OK 1")]).await;
+    service.cluster.hang();
+    let (mut call, began) = (Request::new(request("open=a")), Instant::now());
+    call.set_timeout(Duration::from_millis(20));
+    let response = service.rls.should_rate_limit(call).await.unwrap();
+    assert_eq!(response.get_ref().overall_code(), Code::Ok);
+    assert!(began.elapsed() < Duration::from_millis(20), "{:?}", began.elapsed());
 }

@@ -124,7 +124,7 @@ async fn settlement_outlasts_an_outage() {
 #[tokio::test(start_paused = true)]
 async fn queue_is_bounded_in_length_and_time() {
     let service = start("").await;
-    let hit = service.rls.charge(&request("used=a,+2")).await.unwrap().hits.remove(0);
+    let hit = service.rls.charge(&request("used=a,+2"), None).await.unwrap().hits.remove(0);
     service.cluster.set_unavailable(true);
     service.rls.0.reports.defer(&hit);
     sleep(caps::REPORT_REQUEST_TTL).await;
