@@ -47,7 +47,7 @@ pub(crate) async fn hand_over(
     (decision, Permit::holding(process, permit))
 }
 
-/// What a request owes to the limiter before authentication.
+/// The guard's pending charge for one request.
 #[pyclass(frozen, module = "quorate._native")]
 pub(crate) struct Ticket {
     ticket: ProcessBound<admission::Ticket>,

@@ -360,7 +360,7 @@ impl Connection {
         Ok(ticket.map(|ticket| Ticket::new(started.process(), ticket, Arc::new(limits))))
     }
 
-    fn prepay(&self, py: Python<'_>, limits: Vec<LimitSpec>, timeout: Option<Any<'_>>) -> PyResult<Call> {
+    fn enter(&self, py: Python<'_>, limits: Vec<LimitSpec>, timeout: Option<Any<'_>>) -> PyResult<Call> {
         let (started, terms) = self.start_middleware(py, &limits, timeout)?;
         Ok(self.decide(started, limits, async move |client, process, limits| {
             let (admission, ticket) = enter(&client, &borrowed(&limits), &terms).await?;

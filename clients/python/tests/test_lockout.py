@@ -73,7 +73,7 @@ def test_outage_refuses_an_attempt_but_keeps_a_verdict(
 ) -> None:
     lockout = Lockout(fake.client(timeout=0.5))
     assert lockout.attempt("kim", ADDRESS, lambda: fake.set_unavailable() or is_right) is is_right
-    assert "password may" in caplog.text
+    assert "cannot record the outcome of a sign-in" in caplog.text
     with pytest.raises(UnavailableError):
         lockout.attempt("kim", ADDRESS, unreachable)
 

@@ -289,7 +289,7 @@ def test_repeated_id_is_billed_once(build: Build, fake: FakeCluster, client: Cli
 def test_drf_view_sees_a_replay(client: Client) -> None:
     from rest_framework.response import Response
 
-    limit = {"client": client, "policy": "two", "request_id": lambda _: "r"}
+    limit = {"client": client, "policy": "monthly", "request_id": lambda _: "r"}
     web = drf(limit, get=lambda _, request: Response(request.META["quorate.decision"].replayed))
     assert [web.get("/").json(), web.get("/").json()] == [False, True]
 

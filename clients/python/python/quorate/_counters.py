@@ -113,10 +113,9 @@ class Counters:
             # A ban has no end, and its callers should not come back at once.
             return count.used + amount, Count(count.used, time.time() + (decision.reset_after or expiry))
         try:
-            adjusted = yield from self._adjust(name, amount, expiry)
-        except Error as error:
+            adjusted = yield from self.logged(self._adjust(name, amount, expiry))
+        except Error:
             # Under `swallow_errors`, an error would admit the request.
-            self._warnings.warn("cannot count a denied hit: %s", error)
             return max(count.used + amount, limit + 1), count
         # If the window has ended since the denial, this hit is the first of the next.
         total = shifted(adjusted.used, limit_in_force(decision, limit), limit)

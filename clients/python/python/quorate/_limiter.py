@@ -341,7 +341,7 @@ class Limiter(Generic[Request]):
                 return None, None
             specs = list(map(spec_of, limits))
             if (ticket := self._connection.defer(specs, self._timeout)) is None:
-                decision, permit, ticket = yield self._connection.prepay(specs, self._timeout)
+                decision, permit, ticket = yield self._connection.enter(specs, self._timeout)
                 verdict = yield from self._conclude(decision, permit, limits, context)
         except Error as error:
             return (yield from _refuse(context, self._failed(error, limits))), None

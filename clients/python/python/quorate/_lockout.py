@@ -6,7 +6,8 @@
 The check comes first, so parallel guesses cannot exceed the limit. An attempt without a verdict stays counted.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 
 from . import _calls
@@ -55,22 +56,25 @@ class BaseLockout:
         return decision
 
     def _refund(self, attempt: Decision) -> Steps[None]:
-        try:
+        with self._recording():
             yield _calls.refund(self._client, attempt)
-        except UnavailableError as error:
-            self._warn("a sign-in with the right password may stay counted: %s", error)
 
     def _count_failure(self, account: Key) -> Steps[None]:
         key = account_key(account)
-        try:
+        with self._recording():
             # A fallback would have to invent the count.
             failures: Decision = yield _calls.check(
                 self._client, self._failures_policy, key, on_unavailable="fail_closed"
             )
             if failures.remaining == 0 and not any(one.shadow for one in failures.limits):
                 yield _calls.block(self._client, self._account_policy, key, self._block_for)
+
+    @contextmanager
+    def _recording(self) -> Iterator[None]:
+        try:
+            yield
         except UnavailableError as error:
-            self._warn("a wrong password may not count toward the lockout: %s", error)
+            self._warn("cannot record the outcome of a sign-in: %s", error)
 
     def _attempt(self, account: Key, address: str | None, verify: Callable[[], T | Awaitable[T]]) -> Steps[T]:
         attempt = yield from self._check(account, address)

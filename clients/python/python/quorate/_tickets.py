@@ -17,7 +17,7 @@ from ._native import Ticket
 TICKETS = "quorate.tickets"
 
 _PREFLIGHT_HEADERS = {"origin", "access-control-request-method"}
-_CREDENTIAL_HEADERS = {"authorization", "cookie"}
+_CREDENTIAL_HEADERS = {"authorization", "cookie", "x-api-key"}
 
 
 def method_of(context: Mapping[str, Any]) -> str:

@@ -124,6 +124,13 @@ impl BackgroundRefunds {
         self.spawn_below(caps::BACKGROUND_REFUNDS + caps::BACKGROUND_CORRECTIONS, correction);
     }
 
+    /// Runs `work`, whose amount its caller bounds. Closing waits for it, unless refunds need the permits.
+    #[cfg(feature = "tower")]
+    pub(crate) fn spawn_always(&self, work: BoxFuture<'static, ()>) {
+        let permit = self.permit_below(caps::BACKGROUND_REFUNDS / 2);
+        self.runtime.spawn(work.map(|()| drop(permit)));
+    }
+
     fn spawn_below(&self, most: usize, work: BoxFuture<'static, ()>) {
         if let Some(permit) = self.permit_below_or_warn(most) {
             self.runtime.spawn(work.map(|()| drop(permit)));

@@ -100,17 +100,6 @@ impl Dispatcher {
         self.engine.routes.load().as_ref().and_then(|routes| routes.policies.named(name)).map(f)
     }
 
-    /// Logs a warning if the client has a policy set and `policy` is not in it.
-    #[cfg(feature = "tower")]
-    pub(crate) fn warn_if_policy_unknown(&self, policy: &str) {
-        if self.engine.routes.load().as_ref().is_some_and(|routes| routes.policies.find(policy).is_none()) {
-            tracing::warn!(
-                policy,
-                "a rate-limit layer uses an unknown policy; its requests are rejected until the policy is applied"
-            );
-        }
-    }
-
     /// Warns about `on_unavailable` overrides that name an unknown policy; they have no effect.
     pub(crate) fn warn_about_unknown_overrides(&self) {
         let routes = self.engine.routes.load();

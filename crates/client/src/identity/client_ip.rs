@@ -187,25 +187,15 @@ impl ClientIp {
         let problem = match why {
             Unknown::Missing => "forwarded no address",
             Unknown::Unreadable => "forwarded something other than one IP address",
-            Unknown::Untrusted => {
-                tracing::warn!(
-                    target: setup::TARGET,
-                    %proxy,
-                    %header,
-                    before,
-                    "a peer forwards addresses, but is not a trusted proxy, so all its callers share one limit; if it is \
-                     your proxy, add it to the trusted proxies"
-                );
-                return;
-            }
+            Unknown::Untrusted => "forwards addresses, but is not a trusted proxy",
         };
         tracing::warn!(
             target: setup::TARGET,
             %proxy,
             %header,
             before,
-            "a trusted proxy {problem}, so all such requests share the proxy's limit; unless they are the proxy's \
-             own, make it write the client's address to this header"
+            "a peer {problem}, so its callers share one limit; if it is your proxy, list it as trusted, and make it write \
+             the client's address to this header"
         );
     }
 

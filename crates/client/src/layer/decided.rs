@@ -61,8 +61,7 @@ impl Decided {
     }
 
     pub(super) fn skipped() -> Self {
-        let decision = Decision { allowed: true, limit: u64::MAX, remaining: u64::MAX, ..Decision::default() };
-        Decided(Arc::new(Inner { is_skipped: true, ..Inner::of(decision) }))
+        Decided(Arc::new(Inner { is_skipped: true, ..Inner::of(Decision::unlimited()) }))
     }
 
     /// Returns the request's [ID](super::RateLimitLayer::request_id), bound to its method, target and body. Store the result of an

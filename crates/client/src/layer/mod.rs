@@ -140,10 +140,9 @@ pub struct RateLimitLayer {
 
 impl RateLimitLayer {
     /// Creates a layer that checks `policy` for each request. The policy may be applied to the cluster after the
-    /// service starts. Until it exists, the layer rejects requests, and the client logs a warning.
+    /// service starts. Until it exists, the layer rejects requests, and logs the reason.
     pub fn new(client: Client, policy: impl Into<Arc<str>>) -> Self {
         let rule = Rule::new(policy, ClientIp::peer());
-        client.dispatcher.warn_if_policy_unknown(&rule.policy);
         RateLimitLayer { rules: Arc::new(Rules::new(client, rule)) }
     }
 

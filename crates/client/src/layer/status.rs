@@ -21,6 +21,7 @@ pub(super) fn is_preflight(request: &Parts) -> bool {
         && has(ACCESS_CONTROL_REQUEST_METHOD)
         && !has(AUTHORIZATION)
         && !has(COOKIE)
+        && !request.headers.contains_key("x-api-key")
 }
 
 /// Returns whether `response` is that of CORS middleware to a preflight.

@@ -274,6 +274,12 @@ impl Decision {
         receipts.filter(move |(at, one)| first(*at, one)).map(|(_, one)| one).chain(none)
     }
 
+    /// Returns a grant without limits.
+    #[cfg(feature = "tower")]
+    pub(crate) fn unlimited() -> Self {
+        Decision { allowed: true, limit: u64::MAX, remaining: u64::MAX, ..Decision::default() }
+    }
+
     /// Returns a copy without the refundable charge and without the cause.
     pub(crate) fn clone_without_charge(&self) -> Self {
         let ended = self.ended.clone();

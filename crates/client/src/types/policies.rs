@@ -39,10 +39,13 @@ pub(crate) enum Property {
     LocalFallback,
     /// The policy records usage, and may spend credits.
     Billed,
+    /// The policy takes a day or more to recover.
+    Quota,
 }
 
 impl Property {
-    const ALL: [Property; 4] = [Property::Concurrency, Property::Blocking, Property::LocalFallback, Property::Billed];
+    const ALL: [Property; 5] =
+        [Property::Concurrency, Property::Blocking, Property::LocalFallback, Property::Billed, Property::Quota];
 
     fn is_in(self, policy: &PolicyDef) -> bool {
         match self {
@@ -50,6 +53,7 @@ impl Property {
             Property::Blocking => policy.block_for.is_some(),
             Property::LocalFallback => matches!(policy.on_unavailable, OnUnavailable::Local { .. }),
             Property::Billed => policy.record_usage,
+            Property::Quota => policy.algorithm.is_quota(),
         }
     }
 }

@@ -213,3 +213,22 @@ async fn order_that_is_served_after_failures_is_billed_once() {
     }
     assert_eq!(used(&cluster, "k"), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn replay_counts_against_the_rate_although_no_limit_is_billed() {
+    let policies = "policy = [
+        { name = 'rate', algorithm = 'sliding_log', limit = 3, window = '1h' },
+        { name = 'quota', algorithm = 'fixed_window', limit = 100, calendar = 'day' },
+    ]";
+    for has_quota in [false, true] {
+        let cluster = FakeCluster::from_toml(policies).unwrap();
+        let client = cluster.connect().await.unwrap();
+        let key = |_: &Parts| Some("k".to_owned());
+        let layer = billing(&client).only_if(move |_| has_quota).also("rate", key);
+        for _ in 0..4 {
+            send(&client, &layer, "one", Ending::Status(200)).await;
+        }
+        assert_eq!((cluster.granted("rate", "k"), cluster.denied("rate", "k")), (3, 1), "{has_quota}");
+        assert_eq!(cluster.remaining("quota", "k"), Some(100 - u64::from(has_quota)));
+    }
+}

@@ -246,3 +246,28 @@ async fn layer_that_is_not_told_its_proxies_does_not_start() {
     let guard = RateLimitLayer::new(start().connect().await.unwrap(), "address").if_unchecked();
     guard.layer(());
 }
+
+#[tokio::test(start_paused = true)]
+async fn denial_by_a_second_later_limiter_costs_the_address_nothing() {
+    for (policy, status, cost) in [("spent", 429, 0), ("user", 200, 1)] {
+        let cluster = start();
+        let client = cluster.connect().await.unwrap();
+        let layer = |policy: &str| RateLimitLayer::new(client.clone(), policy).key(Everyone);
+        let handler = service_fn(async |_: Request<()>| Ok::<_, Infallible>(Response::new(())));
+        let service = layer("address").if_unchecked().layer(layer("refilling").layer(layer(policy).layer(handler)));
+        let responses = join_all((0..LIMIT).map(|_| service.clone().oneshot(Request::new(())))).await;
+        assert!(responses.iter().all(|response| response.as_ref().unwrap().status() == status), "{policy}");
+        assert_eq!(left(&cluster, "address").await, LIMIT - cost * LIMIT, "{policy}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_the_client_finishes_a_background_charge() {
+    let cluster = start();
+    let client = cluster.connect().await.unwrap();
+    let handler = service_fn(async |_: Request<()>| Ok::<_, Infallible>(Response::new(())));
+    let service = RateLimitLayer::new(client.clone(), "address").key(Everyone).if_unchecked().layer(handler);
+    service.oneshot(Request::new(())).await.unwrap();
+    client.close().await;
+    assert_eq!(cluster.granted("address", "everyone"), 1);
+}

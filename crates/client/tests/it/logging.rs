@@ -238,7 +238,7 @@ async fn proxy_that_stands_in_for_its_client_is_logged_once_a_minute() {
             request = request.header("x-forwarded-for", value);
         }
         client.identify(&request.body(()).unwrap().into_parts().0).unwrap();
-        log.take("a trusted proxy")
+        log.take("its callers share one limit")
     };
     for (peer, forwarded) in [("10.0.0.5:1", "203.0.113.7"), ("10.0.0.5:1", "10.0.0.9"), ("203.0.113.7:1", "secret")] {
         assert_eq!(warnings(peer, Some(forwarded)), [""; 0]);

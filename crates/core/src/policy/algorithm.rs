@@ -177,6 +177,18 @@ impl AlgorithmDef {
         Micros(i64::try_from(work.div_ceil(units.max(1).into())).unwrap_or(i64::MAX))
     }
 
+    /// Returns whether the limit takes a day or more to recover. Middleware counts the repeats of an order only against other limits.
+    ///
+    /// ```
+    /// use quorate_core::{AlgorithmDef, Micros};
+    /// let is_quota = |hours: i64| AlgorithmDef::FixedWindow { limit: 5, window: Micros(hours * 3_600_000_000) }.is_quota();
+    /// assert_eq!([23, 24].map(is_quota), [false, true]);
+    /// ```
+    pub fn is_quota(&self) -> bool {
+        const DAY: Micros = Micros(86_400_000_000);
+        !self.is_concurrency() && self.recovery_time() >= DAY
+    }
+
     /// Returns the end of the fixed window that contains `t`, or `None` for another algorithm or if each key has its own.
     pub fn next_reset(&self, t: Stamp) -> Option<Stamp> {
         match self {

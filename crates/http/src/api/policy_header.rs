@@ -29,10 +29,12 @@ fn fallback(policy: &PolicyDef) -> &'static str {
 }
 
 fn parameter(policy: &PolicyDef) -> &'static str {
-    match (policy.record_usage, policy.algorithm.is_concurrency()) {
-        (true, _) => ";billed",
-        (_, true) => ";permit",
-        _ if matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. }) => ";paced",
+    match policy.algorithm {
+        _ if policy.record_usage => ";billed",
+        AlgorithmDef::Concurrency { .. } => ";permit",
+        AlgorithmDef::LeakyBucket { .. } if policy.algorithm.is_quota() => ";paced;quota",
+        AlgorithmDef::LeakyBucket { .. } => ";paced",
+        _ if policy.algorithm.is_quota() => ";quota",
         _ => "",
     }
 }

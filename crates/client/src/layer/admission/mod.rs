@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  tickets of outer limiters ─┐
-//!  rate limits and permits ───┴─► first check ─► second check: billed limits, under the request ID
+//!  rate limits and permits ───┴─► first check ─► second check: billed limits or quotas, under the request ID
 //!                                      ▲                 │ denied or failed
 //!                                      └──── refund ─────┘
 //! ```
@@ -11,6 +11,8 @@
 //! counts against the rate.
 
 mod order;
+mod queue;
+mod slots;
 mod ticket;
 
 use std::time::Duration;
@@ -19,8 +21,9 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 pub use self::order::order_id;
+pub use self::queue::{defer, enter};
 use self::ticket::Due;
-pub use self::ticket::{Ticket, defer, enter};
+pub use self::ticket::Ticket;
 use crate::calls::check::Check;
 use crate::calls::permit::Permit;
 use crate::client::Client;
@@ -78,17 +81,29 @@ pub async fn admit(
     terms: &Terms,
 ) -> Result<Admission, Error> {
     let tickets = if terms.shadow { &[] } else { tickets };
-    let dues: SmallVec<[Due; 1]> = tickets.iter().filter_map(|ticket| ticket.take_over(client, &limits)).collect();
+    let take_over = |ticket| Some((ticket, Ticket::take_over(ticket, client, &limits)?));
+    let dues: SmallVec<[(&Ticket, Due); 1]> = tickets.iter().filter_map(take_over).collect();
+    // This shortens the lifetime, so that the list can borrow from `dues`.
     let mut limits: Vec<Limit<'_>> = limits;
-    for due in &dues {
+    for (_, due) in &dues {
         due.join(&mut limits);
     }
-    let is_guards = |name: (&str, &str)| dues.iter().any(|due| due.has(name));
-    let result = Checks { client, terms, is_guards: &is_guards }.run(limits, id).await;
-    for due in dues {
-        due.conclude(result.as_ref().ok().map(|admission| &admission.decision)).await;
+    let is_guards = |name: (&str, &str)| dues.iter().any(|(_, due)| due.has(name));
+    let mut result = Checks { client, terms, is_guards: &is_guards }.run(limits, id).await;
+    if let Ok(admission) = &mut result {
+        keep_charges(&mut admission.decision, is_guards);
+    }
+    for (ticket, due) in dues {
+        ticket.conclude(due, result.as_ref().ok().map(|admission| &admission.decision)).await;
     }
     result
+}
+
+/// Leaves the limits that `is_kept` names out of the decision's refundable charge.
+fn keep_charges(decision: &mut Decision, is_kept: impl Fn((&str, &str)) -> bool) {
+    for (at, limit) in decision.limits.iter().enumerate() {
+        decision.kept |= u16::from(is_kept((&limit.policy, &limit.key))).checked_shl(at as u32).unwrap_or(0);
+    }
 }
 
 /// Returns whether a policy and a key are those of a limiter before authentication.
@@ -98,7 +113,7 @@ type IsGuards<'a> = &'a (dyn Fn((&str, &str)) -> bool + Sync);
 struct Checks<'a> {
     client: &'a Client,
     terms: &'a Terms,
-    /// Such a limit counts every request that has passed, so it is neither billed nor refundable.
+    /// Such a limit counts every request that has passed, so it is never in the second check.
     is_guards: IsGuards<'a>,
 }
 
@@ -113,20 +128,14 @@ impl Checks<'_> {
             return result.map(|decision| self.finish(decision, asked));
         }
         if self.terms.skips_billed {
-            limits.retain(|limit| !self.is_billed(limit.name()));
+            limits.retain(|limit| !self.has(limit.name(), Property::Billed));
         }
         if limits.is_empty() {
-            return Ok(self.finish(unlimited(), asked));
+            return Ok(self.finish(Decision::unlimited(), asked));
         }
-        let has_billed = limits.iter().any(|limit| self.is_billed(limit.name()));
-        let is_second = |limit: &Limit<'_>| match (has_billed, &id) {
-            (true, _) => self.is_billed(limit.name()),
-            // The repeats of a request ID must not share a permit.
-            (false, Some(_)) => {
-                !(self.is_guards)(limit.name()) && !dispatcher.has_property(limit.policy, Property::Concurrency)
-            }
-            (false, None) => false,
-        };
+        let has_any = |property| limits.iter().any(|limit| self.has(limit.name(), property));
+        let property = if id.is_none() || has_any(Property::Billed) { Property::Billed } else { Property::Quota };
+        let is_second = |limit: &Limit<'_>| self.has(limit.name(), property);
         let decision = match limits.iter().filter(|limit| is_second(limit)).count() {
             0 => self.check(limits.into(), None).await?,
             count if count == limits.len() => self.check(limits.into(), id).await?,
@@ -135,14 +144,16 @@ impl Checks<'_> {
                 let (second, first): (Vec<_>, Vec<_>) = limits.into_iter().partition(is_second);
                 let mut decision = Box::pin(self.check_both(first.into(), second.into(), id)).await?;
                 decision.limits.sort_by_key(|limit| order.iter().position(|policy| **policy == *limit.policy));
+                keep_charges(&mut decision, |name| !self.has(name, property));
                 decision
             }
         };
         Ok(self.finish(decision, asked))
     }
 
-    fn is_billed(&self, name: (&str, &str)) -> bool {
-        self.client.dispatcher.has_property(name.0, Property::Billed) && !(self.is_guards)(name)
+    /// Returns whether the policy has `property`, and the limit is not a guard's.
+    fn has(&self, name: (&str, &str), property: Property) -> bool {
+        self.client.dispatcher.has_property(name.0, property) && !(self.is_guards)(name)
     }
 
     fn options(&self) -> FallbackOptions {
@@ -215,22 +226,17 @@ impl Checks<'_> {
         Ok(merge(result?, rate))
     }
 
-    /// Takes over the permits, and restricts the decision's charge to the refundable limits.
+    /// Takes over the permits.
     fn finish(&self, mut decision: Decision, asked: Stopwatch) -> Admission {
         let permits = HeldPermits::take(&self.client.dispatcher, &mut decision, || asked);
-        let is_billed = decision.limits.iter().any(|limit| self.is_billed((&limit.policy, &limit.key)));
-        for (at, limit) in decision.limits.iter().enumerate() {
-            let name = (&*limit.policy, &*limit.key);
-            let is_kept = if is_billed { !self.is_billed(name) } else { (self.is_guards)(name) };
-            decision.kept |= u16::from(is_kept).checked_shl(at as u32).unwrap_or(0);
-        }
+        let is_billed = decision.limits.iter().any(|limit| self.has((&limit.policy, &limit.key), Property::Billed));
         Admission { decision, is_billed, permits }
     }
 }
 
-/// Returns a grant without limits.
-fn unlimited() -> Decision {
-    Decision { allowed: true, limit: u64::MAX, remaining: u64::MAX, ..Decision::default() }
+/// Checks a guard's limits in one check, whose whole charge is refundable.
+async fn check_alone(client: &Client, limits: Vec<Limit<'_>>, terms: &Terms) -> Result<Admission, Error> {
+    Checks { client, terms, is_guards: &|_| true }.run(limits, None).await
 }
 
 /// Adds the granted `rate` limits to `decision`, which keeps its own verdict, receipt and charge.

@@ -1,172 +1,39 @@
-//! [`Ticket`]: what a request owes to the limiter before authentication.
+//! [`Ticket`]: the guard's pending charge for one request.
 //!
 //! ```text
-//!             ┌─ a later limiter checks it with its own limits ─► charged if all of them grant
-//!  deferred ──┤
+//!             ┌─ a later limiter grants it with its own limits ─► passed
+//!  deferred ──┼─ a later limiter refuses the request ─► free
 //!             └─ the request ends without one ─► charged in the background, or as a debt
 //!
-//!  prepaid ───── a later limiter refuses the request ─► refunded
+//!  prepaid or passed ─── a later limiter refuses the request ─► refunded
 //! ```
 //!
-//! A request is prepaid only if it cannot be deferred in time. That takes a reservation, because a refund to a token bucket
-//! would lose the refill since the charge.
-//!
-//! Invariants: each process has at most [`GUARD_MARGIN`](caps::GUARD_MARGIN) deferred tickets of one caller that no later limiter
-//! has, and never more than the units that it knows the caller to have. Every ticket is charged unless it is waived or refused.
+//! Invariant: every ticket is charged unless it is waived or refused.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_core::{AlgorithmDef, DenialReason, LimitOptions, PolicyDef};
+use futures::FutureExt as _;
+use quorate_core::LimitOptions;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Admission, Checks, Terms, unlimited};
+use super::slots::{learn, slots_of};
+use super::{Admission, Terms, check_alone};
 use crate::calls::reservation::Reservation;
 use crate::caps;
 use crate::client::Client;
 use crate::dispatch::auto_refund::RefundGuard;
-use crate::error::Error;
-use crate::local::guard_slots::{GuardSlots, Turn};
+use crate::time::to_duration;
 use crate::types::charge::Charge;
-use crate::types::check_spec::{CheckSpec, Limit, limit};
+use crate::types::check_spec::{Limit, limit};
 use crate::types::decision::{DecidedBy, Decision};
 
 /// The account of one request at one limiter. Dropping its last clone is like [`charge`](Self::charge).
 #[derive(Clone)]
 pub struct Ticket(Arc<Mutex<Option<Due>>>);
 
-/// Lets a request pass without a check. Returns `None` if it must [`enter`] instead.
-pub fn defer(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Option<Ticket> {
-    let (slots, index) = slot_of(client, limits);
-    let most = match terms.shadow {
-        true => u32::MAX,
-        false if are_known(client, limits) && !slots.is_low(index) => caps::GUARD_MARGIN,
-        false => 0,
-    };
-    slots.get(index).try_defer(most).then(|| Ticket::new(client, limits, terms, index, Payment::Deferred))
-}
-
-/// Defers a request once its caller has the units and the margin for that, or else checks it. A grant comes with a ticket, and
-/// only a check with an admission that has limits.
-///
-/// # Errors
-/// Fails if the cluster gives no decision.
-pub async fn enter(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Result<(Admission, Option<Ticket>), Error> {
-    let (slots, index) = slot_of(client, limits);
-    let (slot, mut started) = (slots.get(index), None);
-    while are_known(client, limits) {
-        let (marks, ended) = (slot.marks(), slot.ended());
-        let most = if slots.is_low(index) { affordable(client, limits, terms).await? } else { caps::GUARD_MARGIN };
-        if most == 0 {
-            break;
-        }
-        let wait = if started.is_none() { caps::GUARD_WAIT_TIMEOUT } else { caps::GUARD_RETRY_INTERVAL };
-        let started = *started.get_or_insert_with(Instant::now);
-        match slot.wait_to_defer(most, marks, Instant::now() + wait).await {
-            Turn::Deferred => {
-                let ticket = Ticket::new(client, limits, terms, index, Payment::Deferred);
-                return Ok((admission_of(unlimited()), Some(ticket)));
-            }
-            Turn::Marked if started.elapsed() < caps::GUARD_STALL_TIMEOUT => continue,
-            Turn::Marked | Turn::TimedOut => {}
-        }
-        if !limits.iter().all(|limit| client.dispatcher.with_policy(limit.policy, can_be_held) == Some(true)) {
-            break;
-        }
-        let reservation = hold(client, limits, terms).await?;
-        let decision = reservation.decision().clone_without_charge();
-        let longest = if slot.ended() == ended { caps::GUARD_STALL_TIMEOUT } else { caps::FAIL_CLOSED_DEADLINE };
-        if decision.reason() == Some(DenialReason::Floor) && started.elapsed() < longest {
-            continue;
-        }
-        learn(slots, index, &decision, |_| true);
-        let payment = decision.allowed.then(|| Payment::Prepaid(Some(Prepayment::Held(Box::new(reservation)))));
-        return Ok((admission_of(decision), payment.map(|payment| Ticket::new(client, limits, terms, index, payment))));
-    }
-    let mut admission = check_alone(client, limits.to_vec(), terms).await?;
-    learn(slots, index, &admission.decision, |_| true);
-    let payment = Payment::Prepaid(admission.decision.take_charge().map(Prepayment::Charged));
-    let ticket = admission.decision.allowed.then(|| Ticket::new(client, limits, terms, index, payment));
-    Ok((admission, ticket))
-}
-
-/// Returns whether the client has the policies. If not, only a check before the request can report that.
-fn are_known(client: &Client, limits: &[Limit<'_>]) -> bool {
-    limits.iter().all(|limit| client.dispatcher.with_policy(limit.policy, |_| ()).is_some())
-}
-
-fn admission_of(decision: Decision) -> Admission {
-    Admission { decision, is_billed: false, permits: None }
-}
-
-/// Returns the number of requests that the caller can pay for, up to the margin. It is 0 if only a check can decide.
-async fn affordable(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Result<u32, Error> {
-    let mut spec: CheckSpec<'_> = limits.iter().cloned().collect();
-    spec.validate()?;
-    if client.dispatcher.cached_denial(&mut spec.clone(), Instant::now()).is_ok() {
-        return Ok(0);
-    }
-    let decision = Checks { client, terms, is_guards: &|_| true }.check(spec.peek(), None).await?;
-    if !decision.allowed || decision.cause().is_some() {
-        return Ok(0);
-    }
-    let enforced = decision.limits.iter().filter(|limit| !limit.shadow);
-    let fitting = enforced.filter_map(|limit| limit.remaining.checked_div(limit.cost)).min().unwrap_or(u64::MAX);
-    Ok(u32::try_from(fitting).unwrap_or(u32::MAX).clamp(1, caps::GUARD_MARGIN))
-}
-
-/// Reserves the units of a request. It leaves those of the margin, so that requests which a later limiter is about to deny
-/// neither get a colleague refused nor start a block.
-async fn hold(client: &Client, limits: &[Limit<'_>], terms: &Terms) -> Result<Reservation, Error> {
-    let held = limits.iter().map(|limit| limit.clone().leave(limit.options.floor.max(margin(limit.cost).into())));
-    let mut reserve = client.reserve_all(held).ttl(caps::GUARD_HOLD_TTL);
-    if let Some(deadline) = terms.deadline {
-        reserve = reserve.deadline(deadline);
-    }
-    if let Some(fallback) = terms.on_unavailable {
-        reserve = reserve.on_unavailable(fallback);
-    }
-    reserve.await
-}
-
-/// Returns whether `policy` takes a reservation with a floor.
-fn can_be_held(policy: &PolicyDef) -> bool {
-    !matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. } | AlgorithmDef::Concurrency { .. })
-}
-
-/// Returns the units of the deferred requests that one process may have.
-fn margin(cost: u64) -> u64 {
-    cost.saturating_mul(caps::GUARD_MARGIN.into())
-}
-
-/// Checks a ticket's limits in one check, whose whole charge is refundable.
-async fn check_alone(client: &Client, limits: Vec<Limit<'_>>, terms: &Terms) -> Result<Admission, Error> {
-    let mut admission = Checks { client, terms, is_guards: &|_| true }.run(limits, None).await?;
-    admission.decision.kept = 0;
-    Ok(admission)
-}
-
-fn slots_of(client: &Client) -> &GuardSlots {
-    client.dispatcher.guard_slots.get_or_init(GuardSlots::default)
-}
-
-fn slot_of<'a>(client: &'a Client, limits: &[Limit<'_>]) -> (&'a GuardSlots, usize) {
-    let slots = slots_of(client);
-    (slots, slots.index_of(limits.iter().map(Limit::name)))
-}
-
-/// Marks the slot if `decision` shows that one of its limits could not pay for the margin. A denial by another limit has
-/// changed nothing, so it does not disturb the requests that wait.
-fn learn(slots: &GuardSlots, index: usize, decision: &Decision, is_own: impl Fn((&str, &str)) -> bool) {
-    for limit in decision.limits.iter().filter(|limit| !limit.shadow && is_own((&limit.policy, &limit.key))) {
-        if !limit.allowed || (decision.allowed && limit.remaining < margin(limit.cost)) {
-            slots.mark_low(index, limit.reset_after.max(limit.retry_after.unwrap_or_default()));
-        }
-    }
-}
-
 impl Ticket {
-    fn new(client: &Client, limits: &[Limit<'_>], terms: &Terms, index: usize, payment: Payment) -> Ticket {
+    pub(super) fn new(client: &Client, limits: &[Limit<'_>], terms: &Terms, index: usize, payment: Payment) -> Ticket {
         let limits = limits.iter().map(OwnedLimit::new).collect();
         let is_counted = matches!(payment, Payment::Deferred);
         let entry = Entry { client: client.clone(), limits, terms: *terms, index, payment, is_counted };
@@ -175,8 +42,7 @@ impl Ticket {
 
     /// Returns whether the ticket is open, and its request has not been charged.
     pub fn is_deferred(&self) -> bool {
-        let due = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        due.as_ref().is_some_and(|due| matches!(due.entry().payment, Payment::Deferred))
+        self.lock().as_ref().is_some_and(|due| matches!(due.entry().payment, Payment::Deferred))
     }
 
     /// Ends the ticket. A request that no limiter has checked is charged in the background.
@@ -184,10 +50,11 @@ impl Ticket {
         drop(self.take_if(|_| true));
     }
 
-    /// Ends the ticket for free.
+    /// Ends the ticket for free, unless a later limiter has granted the request.
     pub fn waive(&self) {
-        if let Some(entry) = self.take_if(|_| true).map(Due::disarm) {
-            entry.client.dispatcher.background_refunds.runtime.clone().spawn(entry.refund());
+        let Some(entry) = self.take_if(|_| true).map(Due::disarm) else { return };
+        if matches!(entry.payment, Payment::Prepaid(_)) {
+            entry.client.clone().dispatcher.background_refunds.spawn_always(entry.refund().boxed());
         }
     }
 
@@ -204,8 +71,30 @@ impl Ticket {
         Some(due)
     }
 
+    /// Takes `due` back from a later limiter with its decision, if that has got one.
+    pub(super) async fn conclude(&self, due: Due, decision: Option<&Decision>) {
+        let mut entry = due.disarm();
+        if let Some(decision) = decision {
+            learn(slots_of(&entry.client), entry.index, decision, |name| entry.has(name));
+        }
+        let Some(grant) = decision.filter(|decision| decision.allowed) else { return Box::pin(entry.refund()).await };
+        let paid = match &mut entry.payment {
+            Payment::Deferred => {
+                let own = grant.limits.iter().filter(|limit| entry.has((&limit.policy, &limit.key)));
+                Charge::of(own).map(Prepayment::Charged)
+            }
+            Payment::Prepaid(paid) | Payment::Passed(paid) => paid.take(),
+        };
+        entry.payment = Payment::Passed(paid);
+        *self.lock() = Some(Due(Some(entry)));
+    }
+
     fn take_if(&self, wanted: impl FnOnce(&Entry) -> bool) -> Option<Due> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take_if(|due| wanted(due.entry()))
+        self.lock().take_if(|due| wanted(due.entry()))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Due>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -221,8 +110,9 @@ impl Due {
         self.0.take().expect("only the end of a ticket takes its entry")
     }
 
+    /// Returns whether the later limiter's check counts `name` for this ticket.
     pub(super) fn has(&self, name: (&str, &str)) -> bool {
-        self.entry().has(name)
+        !matches!(self.entry().payment, Payment::Passed(_)) && self.entry().has(name)
     }
 
     /// Changes a later limiter's `limits` so that the request pays each of the ticket's once.
@@ -239,23 +129,12 @@ impl Due {
             }
         }
     }
-
-    /// Ends the ticket with the later limiter's decision, if that has got one.
-    pub(super) async fn conclude(self, decision: Option<&Decision>) {
-        let entry = self.disarm();
-        if let Some(decision) = decision {
-            learn(slots_of(&entry.client), entry.index, decision, |name| entry.has(name));
-        }
-        if !decision.is_some_and(|decision| decision.allowed) {
-            Box::pin(entry.refund()).await;
-        }
-    }
 }
 
 impl Drop for Due {
     fn drop(&mut self) {
         if let Some(entry) = self.0.take().filter(|entry| matches!(entry.payment, Payment::Deferred)) {
-            entry.client.dispatcher.background_refunds.runtime.clone().spawn(entry.charge_late());
+            entry.client.clone().dispatcher.background_refunds.spawn_always(entry.charge_late().boxed());
         }
     }
 }
@@ -270,12 +149,14 @@ struct Entry {
     is_counted: bool,
 }
 
-enum Payment {
+pub(super) enum Payment {
     Deferred,
     Prepaid(Option<Prepayment>),
+    /// A later limiter has granted the request, but another may follow.
+    Passed(Option<Prepayment>),
 }
 
-enum Prepayment {
+pub(super) enum Prepayment {
     Charged(Charge),
     /// Dropping it settles it in full.
     Held(Box<Reservation>),
@@ -293,7 +174,7 @@ impl Entry {
     }
 
     async fn refund(mut self) {
-        let Payment::Prepaid(prepayment) = &mut self.payment else { return };
+        let (Payment::Prepaid(prepayment) | Payment::Passed(prepayment)) = &mut self.payment else { return };
         let deadline = Instant::now() + caps::GUARD_RETRY_INTERVAL;
         // Both refunds go on in the background after the deadline.
         match prepayment.take() {
@@ -320,7 +201,10 @@ impl Entry {
         }
         for own in &self.limits {
             // A leaky bucket or a concurrency limit has no debts.
-            let debt = self.client.adjust(&own.policy, &*own.key, i64::try_from(own.cost).unwrap_or(i64::MAX));
+            let mut debt = self.client.adjust(&own.policy, &*own.key, i64::try_from(own.cost).unwrap_or(i64::MAX));
+            if let Some(window) = own.options.window {
+                debt = debt.window(to_duration(window));
+            }
             if let Ok(adjusted) = debt.fail_fast().await {
                 slots.mark_low(self.index, adjusted.reset_after.max(caps::GUARD_DEBT_TIMEOUT));
             }
