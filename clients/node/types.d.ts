@@ -670,7 +670,7 @@ export type TrustedProxies = string | readonly string[];
  * the middleware's default key. It then throws unless it is told the proxies: by `trustedProxies`, by that option of a limiter
  * that has seen the request, or by the framework's own list.
  */
-export function addressKey(source: AddressedRequest | string | null | undefined, trustedProxies?: TrustedProxies): string | undefined;
+export function addressKey(source: AddressedRequest | HonoContext | string | null | undefined, trustedProxies?: TrustedProxies): string | undefined;
 // With `key: addressKey`, the middleware's other functions get the request type of the last signature.
 export function addressKey(request: DefaultRequest): string | undefined;
 
@@ -724,15 +724,17 @@ export interface MiddlewareOptions<Request, Checker = Client> extends Middleware
   /** The proxies whose X-Forwarded-For `addressKey` believes, here and in later limiters. The default is the framework's own list. */
   trustedProxies?: TrustedProxies | undefined;
   /**
-   * Returns the ID that the customer has supplied, if any. The limiter binds it to the method, the target and the body. A repeat is
-   * not billed, so the handler must do its work once for each `decision.requestId`. A repeat is decided anew if its grant was
+   * Returns the ID that the customer has supplied, if any. The limiter binds it to the method, the target and the body. It covers the
+   * billed limits, or else the quotas, which take a day or more to recover. A repeat counts only against the others, so the
+   * handler must do its work once for each `decision.requestId`. A repeat is decided anew if its grant was
    * refunded, or its denial's `Retry-After` has passed. A repeat that ends with a status of 400 or above is given up.
    */
   requestId?: FromRequest<Request, SuppliedId> | undefined;
   /** How long a repeat of `requestId` is recognized. The default is 600,000. */
   requestTtlMs?: number | undefined;
   /**
-   * The statuses that refund the billed limits, besides those from 500 up. Without billed limits, only these refund, and all limits.
+   * The statuses that refund the billed limits, besides those from 500 up. Without billed limits, only these refund: the quotas
+   * under a request's ID, or else all limits.
    * A response that the application destroys before its first chunk counts as 500, and a refused upgrade as 403. A hang-up during
    * the handler refunds nothing. The client needs the method `refund`.
    */
@@ -842,6 +844,20 @@ export function expressMiddleware<Request extends ExpressRequest = CastableReque
 export function fastifyHook<Request = AddressedRequest>(
   options: RequestLimiterOptions<Request> & UncheckedOption,
 ): (request: object, reply: HeaderSource, done: (error?: any) => void) => void;
+
+/** The parts of Hono's `Context` that the options' functions can use without naming its type. */
+export interface HonoContext {
+  req: { method: string; path: string; header(name: string): string | undefined };
+  get(name: any): any;
+}
+
+/**
+ * Returns middleware for Hono, which answers as `expressMiddleware` does. The options' functions get the context, and the decision
+ * is in `context.get("quorate")`.
+ */
+export function honoMiddleware<Context extends HonoContext = HonoContext>(
+  options: RequestLimiterOptions<Context> & UncheckedOption,
+): (context: HonoContext, next: () => Promise<void>) => Promise<FetchResponse | void>;
 
 /** The parts of NestJS's `ExecutionContext` that the guard uses. */
 export interface NestContext {

@@ -4,19 +4,22 @@
 /** @import { Proxies } from "./proxies.js" */
 
 const { headerOf } = require("./headers.js");
+const { requestOf } = require("./hono-request.js");
 const { contains, isPrivate, keyOf, parseAddress } = require("./ip.js");
 const { parseProxies, verifyFramework } = require("./proxies.js");
 const { visitOf } = require("./visits.js");
 const { PROCESS, warn } = require("./warn.js");
 
-const UNREADABLE =
-  "a trusted proxy forwarded something other than an IP address, so such requests share the proxy's limit; " +
-  "make it write the client's address to X-Forwarded-For";
+const UNLISTED = `sends X-Forwarded-For but is not a trusted proxy; list it in trustedProxies, Express's "trust proxy" or Fastify's trustProxy`;
+const UNREADABLE = "has forwarded something other than an IP address; make it write the client's address to X-Forwarded-For";
 const ON_UNIX = 'a request on a Unix socket has no address; pass trustedProxies: ["unix"]';
 const NO_PEER = "the request has no peer, and trustedProxies is empty; set request.ip to the peer's address, or list your proxies";
 
 /** @type {(request: unknown) => string[]} */
 const forwardedFor = (request) => headerOf(request, "x-forwarded-for")?.split(",").map((entry) => entry.trim()).filter(Boolean) ?? [];
+
+/** @type {(proxy: string, cause: string) => void} */
+const warnOfSharedLimit = (proxy, cause) => warn(PROCESS, cause, `callers behind ${proxy} share one limit, as it ${cause}`);
 
 /**
  * @param {bigint} caller
@@ -27,8 +30,7 @@ function callerKey(caller, forwarded) {
   const key = keyOf(caller);
   // A proxy can have a caller on its own machine.
   if (forwarded !== undefined && isPrivate(caller) && parseAddress(forwarded) !== caller) {
-    const setting = `trustedProxies, Express's "trust proxy" or Fastify's trustProxy`;
-    warn(PROCESS, "unlisted proxy", `${key} sends X-Forwarded-For but is not a trusted proxy, so its callers share one limit; list it in ${setting}`);
+    warnOfSharedLimit(key, UNLISTED);
   }
   return key;
 }
@@ -38,8 +40,9 @@ function callerKey(caller, forwarded) {
  * @returns {string | undefined}
  */
 function proxyKey(proxy) {
-  warn(PROCESS, "unreadable address", UNREADABLE);
-  return proxy === undefined ? undefined : keyOf(proxy);
+  const key = proxy === undefined ? undefined : keyOf(proxy);
+  warnOfSharedLimit(key ?? "a proxy", UNREADABLE);
+  return key;
 }
 
 /**
@@ -85,7 +88,7 @@ function frameworkKey(request) {
 }
 
 /**
- * @param {Api.AddressedRequest | string | null | undefined} source
+ * @param {Api.AddressedRequest | Api.HonoContext | string | null | undefined} source
  * @param {Api.TrustedProxies} [trustedProxies]
  * @returns {string | undefined}
  */
@@ -94,8 +97,9 @@ function addressKey(source, trustedProxies) {
     const address = parseAddress(source);
     return address === undefined ? undefined : keyOf(address);
   }
-  const proxies = trustedProxies === undefined ? visitOf(source).proxies : parseProxies(trustedProxies);
-  return proxies ? keyBehind(source, proxies) : frameworkKey(source);
+  const request = requestOf(source);
+  const proxies = trustedProxies === undefined ? visitOf(request).proxies : parseProxies(trustedProxies);
+  return proxies ? keyBehind(request, proxies) : frameworkKey(request);
 }
 
 module.exports = { addressKey };

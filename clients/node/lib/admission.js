@@ -238,7 +238,7 @@ function admitter(factory, settings, otherOptions = []) {
     let admission;
     try {
       // A guard comes before authentication, so its keys are rightly missing.
-      const limits = await select(request, isGuard ? undefined : (response ?? exchange.end));
+      const limits = await select(request, isGuard ? undefined : (exchange.end ?? response));
       if (!Array.isArray(limits)) return limits;
       if (limits.length === 0) return (admission = { allowed: true, headers: {} });
       admission = await (isGuard ? guard : limitRequest)(exchange, visit, limits);
@@ -277,4 +277,18 @@ async function mayStart(request, admitted) {
   return true;
 }
 
-module.exports = { admitter, isAwaited, mayStart };
+/**
+ * Checks a request, and returns an admission that has been passed to `mayStart`.
+ * @param {(exchange: Exchange) => Promise<Admission>} admit
+ * @param {Exchange} exchange
+ * @returns {Promise<Admission>}
+ */
+async function admitAndStart(admit, exchange) {
+  const admission = await admit(exchange);
+  if (!admission.allowed || (await mayStart(exchange.request, admission))) return admission;
+  admission.permit?.release();
+  admission.ticket?.close();
+  return refusal("ended", admission.limits ?? []);
+}
+
+module.exports = { admitAndStart, admitter, isAwaited, mayStart };

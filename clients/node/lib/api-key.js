@@ -3,6 +3,7 @@
 /** @import * as Api from "../types.d.ts" */
 
 const { headerOf } = require("./headers.js");
+const { requestOf } = require("./hono-request.js");
 const { sha256 } = require("./keys.js");
 
 const HEADER_NAME = /^[\w!#$%&'*+.^`|~-]+$/;
@@ -31,7 +32,7 @@ function apiKey(header) {
   if (typeof header !== "string" || !HEADER_NAME.test(header)) throw new TypeError('apiKey needs the name of a header, as in apiKey("x-api-key")');
   const name = header.toLowerCase();
   return async (request) => {
-    const value = singleValue(request, name)?.replace(/^[ \t]+|(?<![ \t])[ \t]+$/g, "");
+    const value = singleValue(requestOf(request), name)?.replace(/^[ \t]+|(?<![ \t])[ \t]+$/g, "");
     const secret = name === "authorization" ? value?.match(BEARER)?.[1] : value;
     if (!secret) return undefined;
     // Each character of a header stands for one byte.

@@ -19,10 +19,10 @@
 const { earlierGrants, keptCharges, servedReplays } = require("./charge.js");
 const { ABANDON, INTERNALS } = require("./client.js");
 const { Connection, nodeResponse } = require("./connection.js");
-const { warnOfLostRefund } = require("./refunds.js");
+const { warnOfCharge, warnOfLostRefund } = require("./lost-refund.js");
 const { Stop } = require("./stop.js");
 const { sleep } = require("./time.js");
-const { errorText, warn } = require("./warn.js");
+const { errorText } = require("./warn.js");
 
 const REDIRECTS = [301, 302, 303, 307, 308];
 /** These can be the answer to a lookup, so `refundOn` alone decides whether they are billed. */
@@ -216,12 +216,12 @@ class Ending {
   #isFree(status) {
     if (!this.#terms.isBilled) return false;
     if (status >= 500) return true;
-    const { request, isRouted } = this.#exchange;
+    const { request, response, isRouted } = this.#exchange;
     if (isRouted?.() !== false) return false;
     if (status === 405 || REDIRECTS.includes(status)) return true;
     // A handler that is mounted as middleware has no route either, and may serve any method.
-    const response = this.#response;
-    return request.method === "OPTIONS" && (status >= 400 || response.hasHeader("allow") || (status === 204 && response.hasHeader("access-control-allow-methods")));
+    const has = (/** @type {string} */ name) => response?.getHeader(name) !== undefined;
+    return request.method === "OPTIONS" && (status >= 400 || has("allow") || (status === 204 && has("access-control-allow-methods")));
   }
 
   /**
@@ -238,7 +238,7 @@ class Ending {
    * @returns {boolean}
    */
   #isRefunded(status) {
-    const { client, refundOn } = this.#terms;
+    const { client, refundOn, limits } = this.#terms;
     try {
       const answer = refundOn?.(status);
       if (answer instanceof Promise) {
@@ -247,7 +247,7 @@ class Ending {
       }
       return Boolean(answer);
     } catch (error) {
-      warn(client, "refundOn", `a request stays charged, as refundOn failed for the status ${status}: ${errorText(error)}`);
+      warnOfCharge(client, "refundOn", limits, `refundOn failed for the status ${status}: ${errorText(error)}`);
       return false;
     }
   }

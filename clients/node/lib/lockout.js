@@ -5,6 +5,7 @@
 /** @import * as Api from "../types.d.ts" */
 
 const { bounded } = require("./keys.js");
+const { warnOfCharge } = require("./lost-refund.js");
 const { only } = require("./options.js");
 const { errorText, warn } = require("./warn.js");
 
@@ -43,8 +44,8 @@ async function withLockout(options, verify) {
   } catch (error) {
     // Without its policy or the right to block, no account would ever be locked.
     if (!user && !(/** @type {Api.QuorateError} */ (error)?.isUnavailable)) throw error;
-    const effect = user ? "a right password may stay charged" : "a wrong password may not count toward the lockout";
-    warn(client, "lockout", `${effect}: ${errorText(error)}`);
+    if (user) warnOfCharge(client, "lockout", [], `the refund of a right password failed: ${errorText(error)}`);
+    else warn(client, "lockout", `a wrong password may not count toward the lockout: ${errorText(error)}`);
   }
   return user ? { status: 200, headers: {}, user } : { status: 401, headers: {} };
 }

@@ -20,8 +20,6 @@ const ADVICE = new Map([
 
 /** @type {(limits: readonly { policy: string }[]) => string} */
 const named = (limits) => limits.map((one) => JSON.stringify(one.policy)).join(", ");
-/** @type {(error: Api.QuorateError) => string} */
-const explained = (error) => `${fromGateway.has(error) ? CHECK_CLUSTER : CHECK_URL}: ${error.message}`;
 
 class Observer {
   #onDecision;
@@ -60,9 +58,9 @@ class Observer {
    */
   #warnOfFallback(limits, { allowed, decidedBy, cause }) {
     if (cause) {
-      warn(this, "fallback", `the fallback onUnavailable has ${allowed ? "allowed" : "denied"} a call for ${named(limits)}; ${explained(cause)}`);
+      this.#warnOfOutage(`the fallback onUnavailable has ${allowed ? "allowed" : "denied"} a call for ${named(limits)}`, cause);
     } else if (decidedBy === "local" || decidedBy === "fail_open") {
-      warn(this, "fallback", `the gateway has decided ${named(limits)} by the fallback ${decidedBy}, without the cluster; ${CHECK_CLUSTER}`);
+      this.#warnOfOutage(`the gateway has decided ${named(limits)} by the fallback ${decidedBy}, without the cluster`);
     }
   }
 
@@ -73,7 +71,16 @@ class Observer {
   #warnOfError(limits, error) {
     const advice = ADVICE.get(error.code);
     if (advice) warn(this, error.code, `cannot check ${named(limits)} (${error.code}); ${advice}: ${error.message}`);
-    else if (error.isUnavailable) warn(this, "fallback", `a call for ${named(limits)} got no decision, and no fallback applies; ${explained(error)}`);
+    else if (error.isUnavailable) this.#warnOfOutage(`a call for ${named(limits)} got no decision, and no fallback applies`, error);
+  }
+
+  /**
+   * @param {string} effect
+   * @param {Api.QuorateError} [cause] Absent if a gateway has answered in place of the cluster.
+   */
+  #warnOfOutage(effect, cause) {
+    const advice = !cause || fromGateway.has(cause) ? CHECK_CLUSTER : CHECK_URL;
+    warn(this, "fallback", `${effect}; ${advice}${cause ? `: ${cause.message}` : ""}`);
   }
 
   /**

@@ -7,6 +7,7 @@ const { withStatus } = require("./error.js");
 const { headerOf } = require("./headers.js");
 const { sha256 } = require("./keys.js");
 const { builtin } = require("./policy-cache.js");
+const { sleep } = require("./time.js");
 
 /** The most that the limiter itself reads, which it does only from a `Request` of `fetch`. */
 const MAX_BUFFERED_BYTES = 2 * 1024 * 1024;
@@ -14,7 +15,12 @@ const MAX_BUFFERED_BYTES = 2 * 1024 * 1024;
 const BOUNDARY = /^multipart\/[\w-]+(?:;\s*charset=[\w-]+)?;\s*boundary=("?)([\w'+.=-]+)\1(?:;\s*charset=[\w-]+)?$/i;
 /** The types whose parsers can return an object without members. */
 const MAY_BE_EMPTY = /json|urlencoded/i;
+/** How long to wait for the first chunk of a body that no parser has read, and how often to look. */
+const [FIRST_CHUNK_WAIT_MS, FIRST_CHUNK_INTERVAL_MS] = [1000, 5];
 const REMEDY = "put the limiter after a parser that reads it, or make requestId return { id, bodyDigest }; nothing was charged";
+
+/** @type {(value: unknown) => boolean} */
+const isObject = (value) => typeof value === "object" && value !== null;
 
 /** @type {(cause: string) => Error} */
 const unseen = (cause) => new Error(`cannot bind the request ID to the body, as ${cause}; ${REMEDY}`);
@@ -55,8 +61,7 @@ function withoutBoundary(bytes, type) {
  * @returns {Promise<Uint8Array | undefined>} Undefined if it is too large.
  */
 async function readCopy(request) {
-  if (request.bodyUsed) throw unseen("the application has already read it");
-  const reader = request.body && request.clone().body?.getReader();
+  const reader = request.clone().body?.getReader();
   const chunks = [];
   let length = 0;
   for (let read = await reader?.read(); read && !read.done; read = await reader?.read()) {
@@ -71,11 +76,12 @@ async function readCopy(request) {
 }
 
 /**
- * @param {any} file An upload of multer, or of a library with similar members.
+ * @param {any} file An upload of multer, express-fileupload or formidable.
+ * @param {string} field The name under which the request lists it.
  * @returns {Promise<unknown[]>}
  */
-async function describeUpload(file) {
-  const path = file.path || file.tempFilePath;
+async function describeUpload(file, field) {
+  const path = file.path || file.tempFilePath || file.filepath;
   let content = file.buffer ?? file.data;
   if (path && typeof path === "string") {
     const hash = builtin("crypto").createHash("sha256");
@@ -83,7 +89,17 @@ async function describeUpload(file) {
     content = hash.digest();
   }
   if (!(content instanceof Uint8Array)) throw unseen("an uploaded file is neither in memory nor on disk");
-  return [file.fieldname, file.originalname ?? file.name, file.mimetype, content];
+  return [file.fieldname ?? field, file.originalname ?? file.originalFilename ?? file.name, file.mimetype ?? file.type, content];
+}
+
+/**
+ * @param {any} request
+ * @returns {Promise<unknown[]>}
+ */
+function uploadsOf({ file, files }) {
+  // In Fastify, these are methods.
+  const fields = [["", file], ...(isObject(files) ? Object.entries(files) : [])];
+  return Promise.all(fields.flatMap(([field, value]) => [value].flat().filter(isObject).map((one) => describeUpload(one, field))));
 }
 
 /**
@@ -102,8 +118,9 @@ async function describe(body, uploads) {
     if (typeof value !== "object" || value === null) return `${typeof value} ${value}`;
     // A part of @fastify/multipart refers to the whole body, which no parsed JSON can.
     if (value.fields && value.fields === body) {
-      const content = value._buf ?? value.value;
-      if (content === undefined) throw unseen("an uploaded file is not in memory");
+      // The `value` of a file is whatever `onFile` has chosen, such as its path.
+      const content = value.type === "file" ? value._buf : value.value;
+      if (value.type === "file" && !content) throw unseen("an uploaded file is not in memory");
       return plain([value.filename, value.mimetype, content]);
     }
     if (typeof value.toJSON === "function") return plain(value.toJSON());
@@ -117,12 +134,47 @@ async function describe(body, uploads) {
 /**
  * @param {unknown} request
  * @param {any} stream The request of `node:http` or `node:http2`.
- * @returns {boolean}
+ * @returns {Promise<boolean>}
  */
-function hasBody(request, stream) {
+async function hasBody(request, stream) {
   const length = headerOf(request, "content-length");
   if (length !== undefined) return Number(length) !== 0;
-  return headerOf(request, "transfer-encoding") !== undefined || stream.stream?.endAfterHeaders === false;
+  if (headerOf(request, "transfer-encoding") === undefined) return stream.stream?.endAfterHeaders === false;
+  // Listening would end the stream, before a later parser or the handler can read it.
+  const hasContent = () => stream.readableDidRead || stream.readableLength > 0;
+  const until = performance.now() + FIRST_CHUNK_WAIT_MS;
+  while (stream.complete === false && !hasContent() && performance.now() < until) await sleep(FIRST_CHUNK_INTERVAL_MS);
+  return !stream.complete || hasContent();
+}
+
+/**
+ * @param {Request & { cachedBody?(): unknown }} request That of `fetch`, or of Hono.
+ * @param {string} type
+ * @returns {Promise<Uint8Array | string | undefined>}
+ */
+async function fetchBodyOf(request, type) {
+  if (!request.bodyUsed) {
+    const bytes = await readCopy(request);
+    return bytes && withoutBoundary(bytes, type);
+  }
+  const body = await request.cachedBody?.();
+  if (body === undefined) throw unseen("the application has already read it");
+  /** @type {(content: any) => Promise<Uint8Array>} */
+  const bytesOf = async (content) => new Uint8Array(await new Blob([content]).arrayBuffer());
+  if (typeof body === "string" || body instanceof ArrayBuffer || body instanceof Blob) return withoutBoundary(await bytesOf(body), type);
+  if (!(body instanceof FormData)) return describe(body, []);
+  const parts = Array.from(body, async ([field, value]) => (typeof value === "string" ? [field, value] : [field, value.name, value.type, await bytesOf(value)]));
+  return describe(await Promise.all(parts), []);
+}
+
+/**
+ * Returns whether @fastify/multipart has replaced the parts by their values, which leaves no trace of a file that `onFile` has taken.
+ * @param {any} request
+ * @returns {boolean}
+ */
+function hasLostParts(request) {
+  const { body } = request;
+  return request.isMultipart?.() === true && isObject(body) && !Object.values(body).flat().every((part) => part?.fields === body);
 }
 
 /**
@@ -132,25 +184,25 @@ function hasBody(request, stream) {
 async function bodyOf(request) {
   if (typeof request?.method !== "string") throw unseen("the limiter's argument is no HTTP request");
   const type = headerOf(request, "content-type") ?? "";
-  if (request[Symbol.toStringTag] === "Request") {
-    const bytes = await readCopy(request);
-    return bytes && withoutBoundary(bytes, type);
-  }
+  if (request[Symbol.toStringTag] === "Request") return fetchBodyOf(request, type);
   const stream = request.raw ?? request.req ?? request;
   const { body } = request;
-  if (hasBody(request, stream) && typeof stream.pipe === "function" && !stream.readableDidRead && !stream.readableEnded) {
+  const isUnread = typeof stream.pipe === "function" && !stream.readableDidRead && !stream.readableEnded;
+  const hasContent = await hasBody(request, stream);
+  if (hasContent && isUnread) {
     // Express's parsers add the member even if they leave the body unread, and Fastify refuses an unknown type itself.
     const isCallersFault = stream === request && "body" in request;
     throw isCallersFault ? withStatus(unseen("no parser has read its content type"), 415) : unseen("it has not been read yet");
   }
   if (body instanceof Uint8Array) return withoutBoundary(body, type);
-  // In Fastify, these are methods.
-  const files = [request.file, typeof request.files === "object" ? Object.values(request.files ?? {}) : []].flat(2);
-  const uploads = await Promise.all(files.filter((file) => typeof file === "object" && file !== null).map(describeUpload));
+  if (hasLostParts(request)) throw unseen('attachFieldsToBody is "keyValues" and not true, which can leave files out');
+  const uploads = await uploadsOf(request);
+  // formidable has the other fields beside its files.
+  if (isObject(request.files) && isObject(request.fields)) uploads.push(request.fields);
   // Express 4's parsers leave an empty object if there is no body, or if other middleware reads it.
-  const isEmpty = body === undefined || (typeof body === "object" && body !== null && Object.keys(body).length === 0 && !MAY_BE_EMPTY.test(type));
-  if (!isEmpty || uploads.length > 0) return describe(body ?? request.fields, uploads);
-  if (hasBody(request, stream)) throw unseen("it was read, but is not in request.body");
+  const isEmpty = body === undefined || (isObject(body) && Object.keys(body).length === 0 && !MAY_BE_EMPTY.test(type));
+  if (!isEmpty || uploads.length > 0) return describe(body, uploads);
+  if (hasContent) throw unseen("it was read, but is not in request.body");
   return "";
 }
 

@@ -16,6 +16,7 @@ const FORGED_ADDRESS = "192.0.2.1";
 const STRANGERS = ["203.0.113.251", "2001:db8:ffff:ffff::fb"];
 /** The member by which Express tells its default from an explicit `false`. */
 const EXPRESS_DEFAULT = "@@symbol:trust_proxy_default";
+const FASTIFY_OPTIONS = "fastify.options";
 const REMEDY = `list your proxies' networks, as in "10.0.0.0/8", in the option trustedProxies, Express's "trust proxy" or Fastify's trustProxy`;
 const UNTOLD = `a limit by address must be told its proxies; ${REMEDY}; if there are none, pass trustedProxies: []`;
 const FORGEABLE = `the framework trusts everyone or a number of hops, so callers could choose their address; ${REMEDY}; on a Unix socket, pass trustedProxies: ["unix"]`;
@@ -72,6 +73,21 @@ function believes(request, remoteAddress) {
 }
 
 /**
+ * Newer versions of Fastify trust nobody under a number of hops, which no probe can tell from a list. All callers behind the proxy
+ * would share its limit.
+ * @param {any} request
+ * @returns {boolean}
+ */
+function countsHops({ server }) {
+  // A plugin's instance inherits the options.
+  for (let instance = server; instance; instance = Object.getPrototypeOf(instance)) {
+    const options = Object.getOwnPropertySymbols(instance).find(({ description }) => description === FASTIFY_OPTIONS);
+    if (options) return typeof instance[options].trustProxy === "number";
+  }
+  return false;
+}
+
+/**
  * Throws unless the framework of `request` has been told its proxies, or that there are none.
  * @param {object} request
  * @returns {void}
@@ -80,7 +96,7 @@ function verifyFramework(request) {
   if (!hasSetting(request)) throw new TypeError(UNTOLD);
   const application = Object.getPrototypeOf(request);
   if (verified.has(application)) return;
-  if (STRANGERS.some((stranger) => believes(request, stranger))) throw new TypeError(FORGEABLE);
+  if (countsHops(request) || STRANGERS.some((stranger) => believes(request, stranger))) throw new TypeError(FORGEABLE);
   verified.add(application);
 }
 

@@ -15,19 +15,19 @@ const { tookEffect } = require("./attempt-number.js");
 const { chargeName, giveUpBody, isInDoubt, lacksGiveUps, mayBeOutage, refundBody } = require("./charge.js");
 const { QuorateError, fromGateway } = require("./error.js");
 const { GiveUpRoute } = require("./give-up-route.js");
+const { warnOfCharge, warnOfLostRefund } = require("./lost-refund.js");
 const { decision } = require("./results.js");
 const { Semaphore } = require("./semaphore.js");
 const { Stop } = require("./stop.js");
 const { sleep, within } = require("./time.js");
 const { OPERATION_TIMEOUT_MS } = require("./transport.js");
-const { errorText, warn } = require("./warn.js");
 
 const REFUND_TIMEOUT_MS = 30_000;
 /** The first test of the route follows a give-up's first timeout, and a peek. */
 const FIRST_TEST_WITHIN_MS = 2 * OPERATION_TIMEOUT_MS;
 /** The pause after an error that the transport does not retry. */
 const RETRY_PAUSE_MS = 1000;
-const NO_ROUTE = "give-ups fail while peeks are answered, so orders are refunded by their IDs, even if a repeat was served; forward /v1/give-up in your proxy";
+const NO_ROUTE = "give-ups fail while peeks are answered; until your proxy forwards /v1/give-up, orders are refunded by their IDs, even if a repeat was served";
 const MAX_PENDING = 4096;
 /** Leaves most connections to the calls that somebody waits for. */
 const MAX_IN_FLIGHT = 16;
@@ -49,17 +49,6 @@ async function lateAnswers({ late = [] }) {
 async function ownGrant(charge, grant) {
   const late = (await lateAnswers(charge)).map(decision);
   return [grant, ...late].find((one) => one?.allowed && !one.replayed && !isInDoubt(one));
-}
-
-/**
- * @param {object} owner
- * @param {readonly Partial<Api.Limit>[]} limits Empty if only a handle stands for them.
- * @param {unknown} cause
- * @returns {void}
- */
-function warnOfLostRefund(owner, limits, cause) {
-  const amounts = limits.map(({ policy, key, cost = 1 }) => ` ${cost} under the policy ${JSON.stringify(policy)} for the key ${JSON.stringify(`${key}`)}`);
-  warn(owner, "refund", `a call that was not served may stay charged${amounts.join(" and")}, as its refund failed: ${errorText(cause)}`);
 }
 
 /** @type {(charge: Charge) => Api.Limit[]} */
@@ -183,7 +172,7 @@ class Refunds {
     try {
       const call = { route: "give-up", body: giveUpBody(charge), signal: ignored.signal };
       if (!(await this.#sendGiveUp(call, charge, grant, until))) {
-        warn(this, "no give-ups", NO_ROUTE);
+        warnOfCharge(this, "give-up", limitsOf(charge), NO_ROUTE);
         return false;
       }
     } catch (error) {
@@ -281,4 +270,4 @@ class Refunds {
   }
 }
 
-module.exports = { Refunds, warnOfLostRefund };
+module.exports = { Refunds };

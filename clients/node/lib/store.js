@@ -9,8 +9,9 @@ const { ADJUST_UNSTORED, Client } = require("./client.js");
 const { DenialCounts } = require("./denial-counts.js");
 const { QuorateError } = require("./error.js");
 const { bounded, ifShort } = require("./keys.js");
+const { warnOfCharge } = require("./lost-refund.js");
 const { CLIENT, flag, only } = require("./options.js");
-const { warn } = require("./warn.js");
+const { errorText } = require("./warn.js");
 
 /** The policy in deploy/adapter-policy.toml. */
 const DEFAULT_POLICY = "counters";
@@ -160,7 +161,7 @@ class QuorateStore {
       await this.#call(key, (policy, name) => this.#adjust(policy, name, -1));
     } catch (error) {
       // The library calls this after the response and ignores the promise, so a rejection would end the process.
-      warn(this.#client, "decrement", `a request stays counted, because it could not be given back: ${error}`);
+      warnOfCharge(this.#client, "decrement", [], `the store could not give it back: ${errorText(error)}`);
     }
   }
 

@@ -113,7 +113,7 @@ class Ticket {
    */
   pay(undo, onFollowed) {
     this.#state = "paid";
-    this.#endCharge ??= async (isCharged) => isCharged || undo?.();
+    this.#endCharge ??= async (/** @type {boolean} */ isCharged) => isCharged || undo?.();
     this.onFollowed = onFollowed;
   }
 

@@ -21,6 +21,7 @@ const POLICIES = `policy = [
   { name = "one", algorithm = "concurrency", limit = 1, ttl = "1h" },
   { name = "brief", algorithm = "concurrency", limit = 1, ttl = "3s" },
   { name = "open", algorithm = "concurrency", limit = 1, ttl = "1h", on_unavailable = "fail_open" },
+  { name = "trial-failures", algorithm = "sliding_log", limit = 2, window = "1h", mode = "shadow" },
   { name = "three", algorithm = "sliding_log", limit = 3, window = "1h" },
 ]`;
 let cluster;
@@ -139,6 +140,12 @@ test("right passwords lock nothing, and parallel guesses stop at five", async ()
   for (const account of [undefined, "", {}]) assert.equal((await attempt(account, assert.fail)).status, 401);
   await assert.rejects(attempt("ann", () => Promise.reject(new Error("no database"))), /no database/);
   assert.deepEqual([await used("sign-in-account", "ann"), await used("sign-in-failures", "ann")], [1, 0]);
+});
+
+test("a shadow policy for failures locks no account", async () => {
+  const attempt = async (isRight) => (await withLockout({ client, account: "lee", policies: { failures: "trial-failures" } }, () => isRight)).status;
+  assert.deepEqual([await attempt(false), await attempt(false), await attempt(false), await attempt(true)], [401, 401, 401, 200]);
+  assert.equal(await used("trial-failures", "lee"), 2);
 });
 
 test("a lockout reports a missing policy, and verifies nothing in an outage", async (context) => {

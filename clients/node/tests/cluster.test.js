@@ -13,8 +13,8 @@ const { Client, QuorateStore, expressMiddleware } = require("..");
 const { collect, serve, startCluster, until } = require("./cluster.js");
 
 const POLICIES = `policy = [
-    { name = "two", algorithm = "sliding_log", limit = 2, window = "1h", max_cost = 2 },
-    { name = "fifty", algorithm = "sliding_log", limit = 50, window = "1h" },
+    { name = "two", algorithm = "sliding_log", limit = 2, window = "24h", max_cost = 2 },
+    { name = "fifty", algorithm = "sliding_log", limit = 50, window = "24h" },
     { name = "off", algorithm = "sliding_log", limit = 9999, window = "1h", mode = "disabled" },
     { name = "jobs", algorithm = "concurrency", limit = 1, ttl = "1m" },
     { name = "paced", algorithm = "leaky_bucket", queue = 5, rate = "1/m" },

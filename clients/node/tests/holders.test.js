@@ -7,6 +7,7 @@ const { after, before, test } = require("node:test");
 const { setTimeout } = require("node:timers/promises");
 const express = require("express");
 const { Client, expressMiddleware, requestLimiter } = require("..");
+const { KnownPolicies } = require("../lib/known-policies.js");
 const { serve, startCluster, until } = require("./cluster.js");
 
 const POLICIES = `policy = [
@@ -135,7 +136,9 @@ test("a handler's refund goes on after it has timed out", async (context) => {
   await until(async () => (await billed("outage")) === 0);
 });
 
-test("a customer who obeys Retry-After is served, although the denial was stored", async () => {
+test("a customer who obeys Retry-After is served, although the denial was stored", async (context) => {
+  // The ID must cover a limit that recovers within the test.
+  context.mock.method(KnownPolicies.prototype, "mayBeQuota", () => true);
   const limits = [["monthly", `${tags[0]}patient`], ["burst", `${tags[1]}patient`]];
   const [first, second] = [instance(new Client({ url: cluster.url, timeoutMs: 20_000, proxyRetries: true }), limits), instance(other, limits)];
   let served = 0;

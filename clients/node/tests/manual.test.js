@@ -8,7 +8,7 @@ const path = require("node:path");
 const { test } = require("node:test");
 const { MODULES, codeBlocks, createProject } = require("./manual.js");
 
-const LIBRARIES = ["@types", "express", "express-rate-limit", "express-slow-down", "fastify"];
+const LIBRARIES = ["@types", "express", "express-rate-limit", "express-slow-down", "fastify", "hono"];
 const TSC = path.join(MODULES, "typescript/bin/tsc");
 
 /** @type {(name: string) => string} */

@@ -93,6 +93,12 @@ test("Express's explicit false means no proxies, and a number of hops is refused
   }
 });
 
+test("Fastify's number of hops is refused, also in a plugin", async (context) => {
+  assert.match(await keyOf(await withFastify(context, 1)), /a number of hops/);
+  const app = Fastify({ trustProxy: 1 }).register(async (plugin) => plugin.get("/", { onRequest: fastifyHook({ client, policy: "p" }) }, assert.fail));
+  assert.match((await app.inject("/")).body, /a number of hops/);
+});
+
 test("a list that trusts everyone, or is no list, is refused at the start", () => {
   for (const trustedProxies of [true, 1, null, "*", ["0.0.0.0/0"], "::/0", ["::ffff:0:0/96"], ["10.0.0.0/33"], ["proxy.example.com"]]) {
     assert.throws(() => expressMiddleware({ client, policy: "p", trustedProxies }), { name: "TypeError", message: /^trustedProxies/ });

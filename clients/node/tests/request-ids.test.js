@@ -3,12 +3,17 @@
 
 const assert = require("node:assert/strict");
 const { createHash } = require("node:crypto");
+const { once } = require("node:events");
+const http = require("node:http");
 const { text } = require("node:stream/consumers");
 const { test } = require("node:test");
+const { setTimeout: sleep } = require("node:timers/promises");
 const multipart = require("@fastify/multipart");
 const express = require("express");
 const express4 = require("express4");
+const fileUpload = require("express-fileupload");
 const Fastify = require("fastify");
+const { formidable } = require("formidable");
 const multer = require("multer");
 const { expressMiddleware, fastifyHook, requestLimiter } = require("..");
 const { serve } = require("./cluster.js");
@@ -19,10 +24,10 @@ const options = { client, policy: "p", key: () => "k", requestId: (request) => r
 const end = (_, response) => response.end();
 const json = (value) => new Blob([JSON.stringify(value)], { type: "application/json" });
 
-function form(content, topic = "a", name = "a.txt") {
+function form(content, topic = "a", name = "a.txt", field = "file") {
   const body = new FormData();
   body.append("topic", topic);
-  body.append("file", new Blob([content]), name);
+  body.append(field, new Blob([content]), name);
   return body;
 }
 
@@ -85,6 +90,31 @@ for (const [name, framework] of [["Express 4", express4], ["Express 5", express]
     }
   });
 
+  test(`${name}: the ID covers the fields and files of express-fileupload and formidable`, async (context) => {
+    const directory = process.env.XDG_CACHE_HOME;
+    const withFormidable = async (request, _, next) => {
+      [request.fields, request.files] = await formidable({ uploadDir: directory }).parse(request);
+      next();
+    };
+    for (const parser of [fileUpload(), fileUpload({ useTempFiles: true, tempFileDir: directory }), withFormidable]) {
+      const url = await start(context, framework.json(), parser);
+      await assertDistinct((body) => sent(url, body), [...FORMS, form("one", "a", "a.txt", "other")]);
+    }
+  });
+
+  test(`${name}: an empty chunked body counts as no body, and the handler can still read it`, async (context) => {
+    const read = (request, _, next) => request.on("end", next).resume();
+    const url = await serve(context, framework().set("env", "test").use(framework.json(), expressMiddleware(options), read, end));
+    const chunked = async (content) => {
+      const request = http.request(url, { method: "POST", headers: { order: "1", "transfer-encoding": "chunked" } });
+      request.flushHeaders();
+      void sleep(30).then(() => request.end(content));
+      const [response] = await once(request, "response");
+      return [response.resume().statusCode, response.headers["x-sent"]];
+    };
+    assert.deepEqual([await chunked(), await chunked("late")], [[200, await sent(url)], [415, undefined]]);
+  });
+
   test(`${name}: a body that the limiter cannot see is refused uncharged`, async (context) => {
     await assertRefused(500, await start(context), json({}));
     await assertRefused(500, await start(context), new Blob(["chunked"]).stream());
@@ -95,13 +125,22 @@ for (const [name, framework] of [["Express 4", express4], ["Express 5", express]
   });
 }
 
+async function withMultipart(context, settings) {
+  const app = Fastify({ forceCloseConnections: true });
+  await app.register(multipart, settings);
+  return listen(context, app.post("/", { preHandler: fastifyHook(options) }, async () => ""));
+}
+
 test("Fastify: the ID covers parsed bodies and attached files", async (context) => {
+  const url = await withMultipart(context, { attachFieldsToBody: true });
+  await assertDistinct((body) => sent(url, body), [...PARSED, ...FORMS]);
+});
+
+test("Fastify: a file that onFile may have taken elsewhere is refused uncharged", async (context) => {
+  const store = (part) => text(part.file);
+  const storeAndName = async (part) => (await store(part)) && (part.value = part.filename);
   for (const attachFieldsToBody of [true, "keyValues"]) {
-    const app = Fastify({ forceCloseConnections: true });
-    await app.register(multipart, { attachFieldsToBody });
-    const url = await listen(context, app.post("/", { preHandler: fastifyHook(options) }, async () => ""));
-    // With "keyValues", the handler does not see a file's name.
-    await assertDistinct((body) => sent(url, body), [...PARSED, ...(attachFieldsToBody === true ? FORMS : FORMS.slice(0, -1))]);
+    for (const onFile of [store, storeAndName]) await assertRefused(500, await withMultipart(context, { attachFieldsToBody, onFile }), form("one"));
   }
 });
 

@@ -1,26 +1,18 @@
 import { serve } from "@hono/node-server";
-import { getConnInfo } from "@hono/node-server/conninfo";
 import { Hono } from "hono";
 import { cors } from "hono/cors";
-import { Client, addressKey, requestLimiter } from "quorate";
+import { Client, addressKey, honoMiddleware } from "quorate";
 
 /** @typedef {{ Variables: { user?: { id: number } } }} Env */
-/** @typedef {Request & { ip?: string, user?: { id: number } }} UserRequest */
-/** @typedef {import("quorate").MiddlewareLimit<UserRequest>} Limit */
+/** @typedef {import("quorate").MiddlewareLimit<import("hono").Context<Env>>} Limit */
 
 /** @type {Limit[]} */
 const LIMITS = [
-  { policy: "per-user", key: (request) => request.user?.id, skip: (request) => !request.user },
+  { policy: "per-user", key: (context) => context.get("user")?.id, skip: (context) => !context.get("user") },
   { policy: "global", key: () => "everyone" },
 ];
 /** @type {Limit} */
-const SEARCH = { policy: "search", key: (request) => request.user?.id ?? addressKey(request) };
-
-/** @type {(limiter: import("quorate").RequestLimiter<UserRequest>) => import("hono").MiddlewareHandler<Env>} */
-const middleware = (limiter) => async (context, next) => {
-  const request = Object.assign(context.req.raw, { ip: getConnInfo(context).remote.address, user: context.get("user") });
-  context.res = await limiter(request, () => next().then(() => context.res));
-};
+const SEARCH = { policy: "search", key: (context) => context.get("user")?.id ?? addressKey(context) };
 
 /**
  * Your authentication. Here, "token-7" belongs to user 7.
@@ -38,7 +30,7 @@ const authenticate = (options) => async (context, next) => {
 export function createApp(onDecision) {
   const client = new Client({ url: process.env.QUORATE_URL, onDecision });
   /** @param {Limit[]} own The route's own limits, which join the one check. */
-  const limit = (...own) => middleware(requestLimiter({ client, limits: [...LIMITS, ...own] }));
+  const limit = (...own) => honoMiddleware({ client, limits: [...LIMITS, ...own] });
   const optional = authenticate({ optional: true });
   const trustedProxies = process.env.TRUSTED_PROXIES ?? "10.0.0.0/8";
 
@@ -48,7 +40,7 @@ export function createApp(onDecision) {
   app.use(cors({ origin: ["https://app.example.com"], exposeHeaders }));
   app.get("/health", (context) => context.text("ok"));
   // Guards authentication and every route. Its limit joins the check of the next limiter.
-  app.use(middleware(requestLimiter({ client, policy: "per-address", ifUnchecked: true, trustedProxies })));
+  app.use(honoMiddleware({ client, policy: "per-address", ifUnchecked: true, trustedProxies }));
   app.get("/items", optional, limit(), (context) => context.json([]));
   app.get("/search", optional, limit(SEARCH), (context) => context.json([]));
   app.get("/me", authenticate({ optional: false }), limit(), (context) => context.json(context.get("user")));
