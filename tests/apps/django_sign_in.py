@@ -27,7 +27,9 @@ settings.configure(
 django.setup()
 
 # These need the settings.
-from django.contrib.auth import BACKEND_SESSION_KEY, aauthenticate, authenticate, get_user, login, user_login_failed
+from asgiref.sync import sync_to_async
+from django.contrib import auth
+from django.contrib.auth import BACKEND_SESSION_KEY, authenticate, get_user, login, user_login_failed
 from django.contrib.auth.backends import BaseBackend, ModelBackend
 from django.contrib.auth.models import User
 from django.core.management import call_command
@@ -39,6 +41,9 @@ from quorate.django import client_address
 from quorate.django_lockout import backend
 from rest_framework.authtoken.views import obtain_auth_token
 from views import me
+
+# Django 4.2 has no function for this.
+aauthenticate = getattr(auth, "aauthenticate", sync_to_async(authenticate))
 
 
 class ByEmail(ModelBackend):

@@ -1,7 +1,6 @@
 """The recipe's applications with other limiters. Their authentication, CORS and routes stay the same."""
 
-import tomllib
-
+import tomli
 from frameworks import Edit
 
 NONE, LIBRARY, LUA, QUORATE = "no limiter", "library", "Lua", "Quorate"
@@ -28,7 +27,7 @@ return {cost, tonumber(ARGV[2 * tightest - 1]), math.floor(levels[tightest] - co
 
 
 def script_arguments(policy_file: str) -> str:
-    policies = {policy["name"]: policy for policy in tomllib.loads(policy_file)["policy"]}
+    policies = {policy["name"]: policy for policy in tomli.loads(policy_file)["policy"]}
     arguments = []
     for name in POLICIES:
         units, _, period = policies[name]["refill"].partition("/")

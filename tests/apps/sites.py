@@ -6,11 +6,11 @@ import os
 import re
 import shutil
 import subprocess
-import tomllib
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TypeVar
 
+import tomli
 from application import NGINX_POLICIES, Application, BehindNginx
 from callers import ORIGIN, PROXY, at_once, new_address, send
 from cluster import Cluster
@@ -38,7 +38,7 @@ LONG_DEADLINE_SECONDS = int(os.environ.get("APPS_DEADLINE_SECONDS", "20"))
 def policy_file(*changes: Changes) -> str:
     """Returns the policies of the recipe and of nginx. If there are changes, nginx gets copies of the recipe's."""
     recipe, nginx = (
-        {policy["name"]: policy for policy in tomllib.loads((directory / "policies.toml").read_text())["policy"]}
+        {policy["name"]: policy for policy in tomli.loads((directory / "policies.toml").read_text())["policy"]}
         for directory in (EXAMPLES, PROXIES)
     )
     for change in changes:

@@ -19,7 +19,11 @@ def test_client(framework: str) -> Any:
         importlib.import_module("django.urls").clear_url_caches()
     app = importlib.import_module("app").app
     if framework == "fastapi":
-        return importlib.import_module("fastapi.testclient").TestClient(app, client=("127.0.0.1", 4711))
+
+        async def from_loopback(scope: Any, receive: Any, send: Any) -> None:
+            await app({**scope, "client": ("127.0.0.1", 4711)}, receive, send)
+
+        return importlib.import_module("fastapi.testclient").TestClient(from_loopback)
     client = importlib.import_module("werkzeug.test").Client(
         lambda environ, start_response: app({**environ, "REMOTE_ADDR": "127.0.0.1"}, start_response)
     )

@@ -1,4 +1,5 @@
 ALLOWED_HOSTS = ["localhost", "127.0.0.1"]
+SECRET_KEY = "only for this example"
 ROOT_URLCONF = "views"
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "corsheaders", "rest_framework"]
 SESSION_ENGINE = "django.contrib.sessions.backends.cache"  # this example has no database

@@ -35,7 +35,7 @@ async def play(request: Request, decision: Decision) -> Response:
             work.cancel()
             await work
         elif step == "time out":
-            request.scope["timeout"].reschedule(0)
+            request.scope["timeouts"].append(request.scope["task"].cancel())
             await asyncio.Event().wait()
         elif step == "stream":
             return StreamingResponse(chunks(steps))
@@ -57,8 +57,11 @@ async def bare_route(request: Request, decision: Annotated[Decision, Depends(bar
 
 
 async def app(scope: Any, receive: Any, send: Any) -> None:
+    """Acts like `asyncio.timeout`, which Python 3.10 lacks."""
+    scope["task"], scope["timeouts"] = asyncio.current_task(), []
     try:
-        async with asyncio.timeout(None) as scope["timeout"]:
-            await fastapi_app.app(scope, receive, send)
-    except TimeoutError:
+        await fastapi_app.app(scope, receive, send)
+    except asyncio.CancelledError:
+        if not scope["timeouts"]:
+            raise
         await Response(status_code=504)(scope, receive, send)
