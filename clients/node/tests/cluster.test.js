@@ -37,7 +37,7 @@ after(() => cluster.stop());
 
 test("checks, peeks, refunds and resets", async () => {
   const granted = await client.check("two", "a", { cost: 2, refundable: true });
-  assert.deepEqual([granted.allowed, granted.remaining, granted.used, granted.resetAfterMs], [true, 0, 2, 3_600_000]);
+  assert.deepEqual([granted.allowed, granted.remaining, granted.used, granted.resetAfterMs], [true, 0, 2, 86_400_000]);
   const denied = await client.checkAll([{ policy: "fifty", key: "a" }, { policy: "two", key: "a" }]);
   assert.deepEqual(denied.limits.map((one) => [one.allowed, one.charged]), [[true, false], [false, false]]);
   assert.equal(await client.refund(granted.handle), 1);

@@ -82,7 +82,8 @@ async function check(text, at) {
   const ours = parse([text]);
   assert.deepEqual(parse([text.slice(0, at), text.slice(at)]), ours, "the result depends on where the bytes are split");
   assert.deepEqual(parse([...text]), ours, "the result depends on where the bytes are split");
-  if (MISREAD_BY_NODE.test(text)) return ours !== undefined;
+  // Before version 9, Node's parser accepts malformed line ends.
+  if (parseInt(process.versions.llhttp) < 9 || MISREAD_BY_NODE.test(text)) return ours !== undefined;
   const strict = await parseWithNode(text);
   if (strict) assert.deepEqual(ours && { status: ours.status, body: ours.body }, strict, "node:http has another result");
   // The lenient parser also takes a bare line feed for the end of a line, as a proxy may have meant it.
