@@ -104,9 +104,12 @@ function admitter(factory, settings, otherOptions = []) {
   if (isGuard && refundOn) throw new TypeError("ifUnchecked excludes refundOn; give that to the limiter after authentication");
   /** Whether a token has reached the guard without its user, which shows that wrong ones do. */
   let precedesRefusals = false;
-  /** Whether a request has met a further limiter after this one. A refund is whole, so a guard's limits then need a check of their own. */
+  /** Whether a request has met a further limiter after this one. A refund is whole, so a guard's limits may then need a check of their own. */
   let isFollowed = false;
   const onFollowed = () => void (isFollowed = client[ABANDON] !== undefined);
+  const listed = (settings.limits ?? []).flatMap(({ policy }) => (typeof policy === "string" ? { policy } : []));
+  /** Whether the limiter is known to have a billed limit. If so, `refundOn` refunds no others, even for a request that skips it. */
+  let hasBilled = false;
 
   /**
    * @param {Exchange} exchange
@@ -124,7 +127,8 @@ function admitter(factory, settings, otherOptions = []) {
     if (permit && nodeResponse(response)) releaseAtEnd(permit, request, nodeResponse(response));
     else admitted.permit = permit;
     if (refundable) {
-      const ending = new Ending({ client, refundOn, ...refundable, isWatched: isWatched(exchange) }, decision, exchange);
+      const terms = { client, refundOn: hasBilled && !refundable.isBilled ? undefined : refundOn, ...refundable, isWatched: isWatched(exchange) };
+      const ending = new Ending(terms, decision, exchange);
       if (decision.replayed) for (const earlier of visit.endings) ending.follow(earlier);
       visit.endings.push(ending);
       admitted.ending = ending;
@@ -198,13 +202,14 @@ function admitter(factory, settings, otherOptions = []) {
     if (bound.isTooLarge) return refusal("tooLarge", selected);
     const order = bound.requestId === undefined ? undefined : { requestId: bound.requestId, requestTtlMs };
     await client[INTERNALS]?.probe.learn(selected);
+    if (refundOn) hasBilled ||= client[INTERNALS]?.policies.isBilled([...listed, ...selected]) ?? false;
 
     visit.tickets = visit.tickets.filter((ticket) => !ticket.isSettled);
     const all = visit.tickets.filter((ticket) => ticket.client === client);
     // The request has been charged, and answered as after a timeout. Its handler must not run without these limits.
     if (all.some((ticket) => ticket.isClosed)) return refusal("ended", selected);
     for (const ticket of all) ticket.onFollowed?.();
-    const tickets = all.filter((ticket) => ticket.isOpen);
+    const tickets = all.filter((ticket) => ticket.isDue(selected));
     let limits = selected;
     for (const ticket of tickets) limits = ticket.takeOver(limits);
     if (limits.length === 0) {
@@ -215,15 +220,19 @@ function admitter(factory, settings, otherOptions = []) {
     const guardLimits = limits.filter((limit) => guardNames.includes(limitName(limit)));
     /** @type {(decision: Api.Decision) => void} */
     const onDecision = (decision) => tickets.forEach((ticket) => ticket.record(decision));
+    // A denial sets the slot's depth, so only a burst can cost the address more than one request.
+    const mayUndo = isFollowed && tickets.some((ticket) => ticket.isInBurst);
 
     let outcome;
+    for (const ticket of all) ticket.startCheck();
     try {
-      outcome = await checkRequest(client, { limits, guardLimits, order, refundsByStatus: refundOn !== undefined, mayUndo: isFollowed, onDecision });
+      outcome = await checkRequest(client, { limits, guardLimits, order, refundsByStatus: refundOn !== undefined, mayUndo, onDecision });
       if (order) outcome.decision.requestId = order.requestId;
       return admissionOf(exchange, visit, limits, outcome);
     } catch (error) {
       return refusalFor(error, limits);
     } finally {
+      for (const ticket of all) ticket.endCheck(outcome?.decision);
       if (outcome?.decision.allowed) for (const ticket of tickets) ticket.pay(outcome.undo, onFollowed);
       else await Promise.all(all.map((ticket) => ticket.cancel()));
     }

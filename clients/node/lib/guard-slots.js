@@ -10,6 +10,7 @@ const SLOTS = 16_384;
 /** The most requests of one slot that run uncharged, and so the most by which a process lets a key exceed its limit. */
 const MAX_DEFERRED = 8;
 const SHORTEST_LOW_MS = 60_000;
+const DEPTH_TTL_MS = 60_000;
 /** A window forgets a debt, and would otherwise give the margin anew each time. */
 const DEBT_LOW_MS = 86_400_000;
 /** How long a further request waits for its turn before it first tries to reserve its units, and before each later try. */
@@ -48,6 +49,10 @@ class Slot {
   /** How often the slot has been marked as low. */
   #marks = 0;
   #lowUntil = -Infinity;
+  #depth = 0;
+  #depthUntil = -Infinity;
+  /** The later limiters' checks that are under way for the slot's requests. */
+  laterChecks = 0;
   /**
    * Each wakes one request that waits for its turn, in the order of their arrival.
    * @type {Set<() => void>}
@@ -95,6 +100,18 @@ class Slot {
       if (outcome) this.record(limits, outcome.decision);
       return outcome;
     }
+  }
+
+  /** The number of later limiters that had granted the slot's last request which a further one denied, or 0 a minute after that. */
+  get depth() {
+    return performance.now() < this.#depthUntil ? this.#depth : 0;
+  }
+
+  /** @param {number} passes The number of later limiters that have granted a request before one denied it. */
+  recordDenial(passes) {
+    if (passes === 0) return;
+    this.#depth = passes;
+    this.#depthUntil = performance.now() + DEPTH_TTL_MS;
   }
 
   get #isLow() {

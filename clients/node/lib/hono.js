@@ -12,6 +12,8 @@ const { canCopy, watchBody, withHeaders, wrap } = require("./fetch-handler.js");
 const { requestOf } = require("./hono-request.js");
 
 const OF_REQUEST = ["policy", "key", "cost", "skip", "requestId"];
+/** The statuses of Hono's answer if no route matches, and of CORS's to a preflight. */
+const UNROUTED = [404, 204];
 const STREAMED_TEXT = /^text\/(plain|event-stream)\b/;
 
 /**
@@ -30,12 +32,15 @@ function withContext(options) {
 }
 
 /**
- * Returns whether the request has got past the middleware at `ownIndex`, and ended in a route.
+ * Returns whether a handler may have run behind the middleware at `ownIndex`.
  * @param {any} context
  * @param {number} ownIndex
+ * @param {number} status That of the response which has come back to the middleware, or 0.
  * @returns {boolean}
  */
-function isRouted({ req }, ownIndex) {
+function isRouted({ req }, ownIndex, status) {
+  // A handler looks like middleware under `every` and `mount`, and under `all` if it takes `next`.
+  if (!UNROUTED.includes(status)) return true;
   if (req.routeIndex === ownIndex) return false;
   const { method, handler } = req.matchedRoutes[req.routeIndex];
   // `use` and `all` register alike, and Hono itself tells middleware by its parameter `next`.
@@ -76,28 +81,43 @@ function replaceResponse(context, response) {
 /** @type {typeof Api.honoMiddleware} */
 function honoMiddleware(settings) {
   const admit = admitter("honoMiddleware", withContext(settings), ["ifUnchecked"]);
+  /** The contexts that this middleware has granted. Sub-applications on one prefix each run their own `use` for the same request. */
+  const granted = new WeakSet();
 
   return async (/** @type {any} */ context, next) => {
+    if (granted.has(context)) return next();
     const request = requestOf(context);
     const ownIndex = context.req.routeIndex;
     /** @type {(name: string) => unknown} */
     const getHeader = (name) => (context.finalized ? (context.res.headers.get(name) ?? undefined) : undefined);
     const response = { raw: request.outgoing, getHeader };
-    const exchange = { request, response, isRouted: () => isRouted(context, ownIndex) };
+    let innerStatus = 0;
+    let isUnanswered = false;
+    const exchange = { request, response, isRouted: () => isRouted(context, ownIndex, innerStatus) };
     /** @type {(refusal: Api.Rejected) => Response} */
     const refuse = ({ body, status, headers }) => (context.finalized ? context.res : context.newResponse(body, status, headers));
     /** @type {(admitted: Admitted) => Promise<Response>} */
     const handle = async (admitted) => {
-      if (admitted.decision) context.set("quorate", admitted.decision);
+      if (admitted.decision) {
+        context.set("quorate", admitted.decision);
+        granted.add(context);
+      }
       await next();
+      // Hono fails a request whose handler has returned no response, unless middleware sets one.
+      isUnanswered = !context.finalized;
+      if (isUnanswered) return new Response(null, { status: 500 });
+      innerStatus = context.res.status;
       return watchStart(context.res, admitted);
     };
 
-    if (!nodeResponse(response)) return replaceResponse(context, await wrap(admit, exchange, handle, refuse));
+    if (!nodeResponse(response)) {
+      const answer = await wrap(admit, exchange, handle, refuse);
+      return isUnanswered ? undefined : replaceResponse(context, answer);
+    }
     const admission = await admitAndStart(admit, exchange);
     if (!admission.allowed) return refuse(admission);
     const answer = await handle(admission);
-    if (admission.decision && !response.raw.headersSent && canCopy(answer)) replaceResponse(context, withHeaders(answer, admission.decision));
+    if (admission.decision && !isUnanswered && !response.raw.headersSent && canCopy(answer)) replaceResponse(context, withHeaders(answer, admission.decision));
   };
 }
 

@@ -17,6 +17,7 @@ const BOUNDARY = /^multipart\/[\w-]+(?:;\s*charset=[\w-]+)?;\s*boundary=("?)([\w
 const MAY_BE_EMPTY = /json|urlencoded/i;
 /** How long to wait for the first chunk of a body that no parser has read, and how often to look. */
 const [FIRST_CHUNK_WAIT_MS, FIRST_CHUNK_INTERVAL_MS] = [1000, 5];
+const PARTIAL_FORM = "a part of the form may be outside request.body and request.files (@fastify/multipart needs attachFieldsToBody: true)";
 const REMEDY = "put the limiter after a parser that reads it, or make requestId return { id, bodyDigest }; nothing was charged";
 
 /** @type {(value: unknown) => boolean} */
@@ -168,13 +169,26 @@ async function fetchBodyOf(request, type) {
 }
 
 /**
- * Returns whether @fastify/multipart has replaced the parts by their values, which leaves no trace of a file that `onFile` has taken.
+ * Returns whether a multipart form has been read by a parser that leaves all of its fields and files on the request.
  * @param {any} request
  * @returns {boolean}
  */
-function hasLostParts(request) {
-  const { body } = request;
-  return request.isMultipart?.() === true && isObject(body) && !Object.values(body).flat().every((part) => part?.fields === body);
+function hasWholeForm(request) {
+  const { body, fields, file, files } = request;
+  if (typeof body === "string") return true;
+  if (request.isMultipart?.()) {
+    // Under "keyValues", @fastify/multipart replaces the parts by their values, which leaves no trace of a file that `onFile` has taken.
+    const parts = isObject(body) ? Object.values(body).flat() : [];
+    return parts.length > 0 && parts.every((part) => part?.fields === body);
+  }
+  // express-fileupload sets no body for a form without fields.
+  if (files === null || (isObject(files) && Object.values(files).flat().some((one) => typeof one?.mv === "function"))) return true;
+  const values = isObject(body) ? Object.values(body) : [];
+  // The fields of multer and formidable have no prototype, unlike the empty object that Express 4 leaves for an unread body.
+  const isBare = isObject(body) && Object.getPrototypeOf(body) === null;
+  if (isObject(file) || isObject(files)) return isObject(fields) || isBare || values.length > 0;
+  // multer may leave only its fields if there is no file. Those of formidable are all lists.
+  return isBare && !values.every(Array.isArray);
 }
 
 /**
@@ -195,7 +209,8 @@ async function bodyOf(request) {
     throw isCallersFault ? withStatus(unseen("no parser has read its content type"), 415) : unseen("it has not been read yet");
   }
   if (body instanceof Uint8Array) return withoutBoundary(body, type);
-  if (hasLostParts(request)) throw unseen('attachFieldsToBody is "keyValues" and not true, which can leave files out');
+  // formidable finds this word anywhere in the type.
+  if (hasContent && /multipart/i.test(type) && !hasWholeForm(request)) throw unseen(PARTIAL_FORM);
   const uploads = await uploadsOf(request);
   // formidable has the other fields beside its files.
   if (isObject(request.files) && isObject(request.fields)) uploads.push(request.fields);

@@ -95,7 +95,7 @@ function refundablePart(client, limits, { guardLimits = [], order, refundsByStat
   if (billed.length > 0) return { limits: billed, isBilled: true, order };
   const quotas = order ? own.filter(({ policy }) => policies?.mayBeQuota(policy) ?? true) : [];
   if (quotas.length > 0) return { limits: quotas, isBilled: false, order };
-  return { limits: refundsByStatus || limits.length > MAX_LIMITS ? own : [], isBilled: false };
+  return { limits: order || refundsByStatus || limits.length > MAX_LIMITS ? own : [], isBilled: false };
 }
 
 /**

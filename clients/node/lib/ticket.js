@@ -7,7 +7,11 @@
 //   a CORS preflight succeeds                           it costs nothing                   it is refunded
 //   any other response starts, or the request ends      it is charged in the background    it stays charged
 //
-// Invariant: a ticket ends once. A deferred one counts in its slot until a later limiter has it, or the slot has seen its charge.
+// A refund loses a token bucket's refill since the charge. So a deferred ticket stays open past as many limiters as its slot's
+// `depth`, and costs nothing if one of them denies.
+//
+// Invariant: a ticket ends once. A deferred one counts in its slot until a later limiter has taken it over or has refused its
+// request, or the slot has seen its charge.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 /** @import { Slot } from "./guard-slots.js" */
@@ -45,6 +49,8 @@ class Ticket {
   #endCharge;
   /** @type {"open" | "taken" | "paid" | "settled" | "closed"} */
   #state = "open";
+  /** The number of later limiters that have granted the request. */
+  #passes = 0;
   /**
    * Tells the limiter that has granted this ticket that another one follows it.
    * @type {(() => void) | undefined}
@@ -71,12 +77,37 @@ class Ticket {
     return this.#state === "closed";
   }
 
-  get isOpen() {
-    return this.#state === "open";
-  }
-
   get isSettled() {
     return this.#state === "settled";
+  }
+
+  /** Whether a later limiter is checking another request of the slot. */
+  get isInBurst() {
+    return this.#slot.laterChecks > 0;
+  }
+
+  /**
+   * Returns whether a later limiter must take the ticket over.
+   * @param {Api.Limit[]} limits Those of that limiter.
+   * @returns {boolean}
+   */
+  isDue(limits) {
+    if (this.#state !== "open") return false;
+    if (this.#endCharge || this.#passes >= this.#slot.depth) return true;
+    const names = limits.map(limitName);
+    return this.limits.some((own) => names.includes(limitName(own)));
+  }
+
+  /** Records that a later limiter starts its check. It must then call `endCheck`. */
+  startCheck() {
+    this.#slot.laterChecks++;
+  }
+
+  /** @param {Api.Decision} [decision] Absent if the check has failed. */
+  endCheck(decision) {
+    this.#slot.laterChecks--;
+    if (decision?.allowed) this.#passes++;
+    else if (decision) this.#slot.recordDenial(this.#passes);
   }
 
   /**
@@ -118,11 +149,12 @@ class Ticket {
   }
 
   /**
-   * Ends a ticket that is taken or paid, as a limiter has refused its request.
+   * Ends the ticket, as a limiter has refused its request.
    * @returns {Promise<void>} It never rejects.
    */
   async cancel() {
-    if (!this.isSettled) await this.#settle(false);
+    if (this.#state === "open" && !this.#endCharge) this.#slot.endDeferred();
+    if (!this.isSettled && !this.isClosed) await this.#settle(false);
   }
 
   /**

@@ -73,6 +73,19 @@ test("a policy's very first request is refunded, and refundOn only adds statuses
   assert.deepEqual(await customer.used("first-use", "rate"), [1, 3]);
 });
 
+test("refundOn refunds no other limits of a request that skips the billed one", async (context) => {
+  const isPaid = (request) => request.headers.paid !== undefined;
+  for (const billed of [{ policy: "paid", skip: (request) => !isPaid(request) }, { policy: (request) => (isPaid(request) ? "paid" : undefined) }]) {
+    const customer = new Customer();
+    const url = await start(context, customer.limiter([], { limits: [{ policy: "rate" }, { policy: "daily" }, billed], refundOn: [422] }));
+    // A policy in a fixed list need only be known to the client.
+    if (billed.skip) await customer.check("paid", "another key");
+    else await status(`${url}/422`, { headers: { paid: "yes" } });
+    for (const headers of [{}, { order: "a" }]) assert.equal(await status(`${url}/422`, { headers }), 422);
+    assert.deepEqual(await customer.used("rate", "daily", "paid"), billed.skip ? [2, 2, 0] : [3, 3, 0]);
+  }
+});
+
 test("a replay counts against the rate, and the handler sees one decision", async (context) => {
   const customer = new Customer();
   const url = await start(context, customer.limiter(["paid", "rate"]));

@@ -205,11 +205,11 @@ for (const [kind, isFull] of [["deferred", false], ["prepaid", true]]) {
     assert.deepEqual([statuses, await site.used(), await site.used("user")], [[404, 200, 200], 3, 2]);
   });
 
-  test(`a ${kind} ticket costs nothing if the second of two later limiters denies, and the first stays charged`, async (context) => {
+  test(`a ${kind} ticket is free once the second of two later limiters has denied, and the first stays charged`, async (context) => {
     const site = new Site();
     const url = await guarded(context, site, isFull, expressMiddleware({ ...site.inner, policy: "wide" }), expressMiddleware(site.inner), end);
-    assert.deepEqual([await status(url), await status(url), await burst(10, url)], [200, 200, { 429: 10 }]);
-    assert.deepEqual([await site.used(), await site.used("wide")], [2, 12]);
+    assert.deepEqual([await status(url), await status(url), await status(url), await burst(10, url)], [200, 200, 429, { 429: 10 }]);
+    assert.deepEqual([await site.used(), await site.used("wide")], [isFull ? 2 : 3, 13]);
   });
 
   test(`a ${kind} ticket is free only for a preflight that CORS has answered`, async (context) => {
@@ -241,6 +241,48 @@ test("a limiter that another follows stays uncharged if the address is denied", 
   assert.equal(await status(url), 200);
   await site.client.check("address", site.key, { cost: LIMIT - 1 });
   assert.deepEqual([await status(url), await site.used("wide"), await site.used("user")], [429, 1, 1]);
+});
+
+test("after a denial by the second limiter, the address's tickets stay deferred past the first for a minute", async (context) => {
+  const site = new Site();
+  const named = expressMiddleware({ ...site.inner, policy: "address" });
+  const routes = express.Router().use("/named", named).use(expressMiddleware({ ...site.inner, policy: "wide" })).use("/me", expressMiddleware(site.inner));
+  const url = await guarded(context, site, false, routes, end);
+  async function assertChecks(route, answer, ...checks) {
+    site.checks.length = 0;
+    assert.equal(await status(url + route), answer);
+    await until(() => site.checks.length >= checks.length);
+    assert.deepEqual(site.checks, checks);
+  }
+  await site.client.check("user", site.key, { cost: 2 });
+  await assertChecks("/me", 429, "wide,address", "user");
+  for (let count = 0; count <= MARGIN; count++) await assertChecks("/me", 429, "wide", "user,address");
+  await assertChecks("/open", 200, "wide", "address");
+  await assertChecks("/named", 200, "address", "wide");
+  assert.equal(await site.used(), 3);
+
+  const now = performance.now.bind(performance);
+  context.mock.method(performance, "now", () => now() + 60_000);
+  await assertChecks("/open", 200, "wide,address");
+});
+
+test("a deferred ticket is free, and leaves its slot, if a limiter that it has not joined denies", async (context) => {
+  const site = new Site();
+  const slot = slotOf(site.client, [{ policy: "address", key: site.key }]);
+  slot.recordDenial(1);
+  await site.client.check("user", site.key, { cost: 2 });
+  const url = await guarded(context, site, false, expressMiddleware(site.inner), end);
+  for (let count = 0; count <= MARGIN; count++) assert.equal(await status(url), 429);
+  assert.deepEqual([new Set(site.checks), await site.used(), slot.tryDefer(), slot.depth], [new Set(["user"]), 0, true, 1]);
+});
+
+test("a first burst that the second limiter denies is refunded, except for its first request", async (context) => {
+  const site = new Site();
+  const waiting = [];
+  const together = (request, _, next) => (request.url === "/" ? next() : waiting.push(next) === MARGIN && waiting.forEach((resume) => resume()));
+  const url = await guarded(context, site, false, together, expressMiddleware({ ...site.inner, policy: "wide" }), expressMiddleware(site.inner), end);
+  assert.deepEqual([await status(url), await status(url), await burst(MARGIN, `${url}/burst`)], [200, 200, { 429: MARGIN }]);
+  assert.equal(await site.used(), 3);
 });
 
 test("closing the client waits for a late charge", async (context) => {

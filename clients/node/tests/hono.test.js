@@ -8,6 +8,7 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { getRequestListener } = require("@hono/node-server");
 const { Hono } = require("hono");
 const { bodyLimit } = require("hono/body-limit");
+const { every } = require("hono/combine");
 const { cors } = require("hono/cors");
 const { HTTPException } = require("hono/http-exception");
 const { streamSSE, streamText } = require("hono/streaming");
@@ -134,7 +135,11 @@ for (const [name, start] of [["elsewhere", elsewhere], ["on Node", onNode]]) {
       [(app, limit) => app.get("/", limit, (one) => streamSSE(one, () => sleep(20).then(fail))), [200, 0]],
       [(app, limit) => app.get("/", limit, (one) => streamText(one, (stream) => stream.write("a").then(fail))), [200, 1]],
       [(app, limit) => app.use(limit, cors()).get("/", ok), [204, 0], "/", preflight],
-      [(app, limit) => app.use(limit, trimTrailingSlash()).get("/a", ok), [301, 0], "/a/"],
+      [(app, limit) => app.get("/", limit, () => {}), [500, 0]],
+      [(app, limit) => app.get("/", every(limit, (one) => one.redirect("/a"))), [302, 1]],
+      [(app, limit) => app.all("/", limit, (one, next) => (next ? one.redirect("/a") : fail())), [302, 1]],
+      [(app, limit) => app.use(limit).mount("/", () => Response.redirect("http://localhost/a")), [302, 1]],
+      [(app, limit) => app.route("/", new Hono().use(limit).get("/a", ok)).route("/", new Hono().use(limit).get("/b", ok)), [200, 1], "/b"],
       [(app, limit) => app.use(limit).get("/", (one) => one.redirect("/a")), [302, 1]],
       [(app, limit) => app.use(limit).all("/", () => Response.redirect("http://localhost/a")), [302, 1]],
     ]);

@@ -102,6 +102,26 @@ for (const [name, framework] of [["Express 4", express4], ["Express 5", express]
     }
   });
 
+  const formidableWith = (keep) => async (request, _, next) => {
+    keep(request, ...(await formidable({ uploadDir: process.env.XDG_CACHE_HOME }).parse(request)));
+    next();
+  };
+
+  test(`${name}: a form that has only fields, or only a file, is bound`, async (context) => {
+    const without = (field, body) => (body.delete(field), body);
+    const bodies = [without("topic", form("one")), without("topic", form("two")), without("file", form("", "a")), without("file", form("", "b"))];
+    for (const parser of [multer().single("file"), multer().any(), fileUpload(), formidableWith((request, body, files) => Object.assign(request, { body, files }))]) {
+      const url = await start(context, framework.json(), parser);
+      await assertDistinct((body) => sent(url, body), bodies);
+    }
+  });
+
+  test(`${name}: a form whose fields or files are kept elsewhere is refused uncharged`, async (context) => {
+    for (const keep of [(request, fields) => (request.body = fields), (request) => (request.body = { topic: "a" }), (request, _, files) => (request.files = files)]) {
+      await assertRefused(500, await start(context, framework.json(), formidableWith(keep)), form("one"));
+    }
+  });
+
   test(`${name}: an empty chunked body counts as no body, and the handler can still read it`, async (context) => {
     const read = (request, _, next) => request.on("end", next).resume();
     const url = await serve(context, framework().set("env", "test").use(framework.json(), expressMiddleware(options), read, end));
@@ -142,6 +162,13 @@ test("Fastify: a file that onFile may have taken elsewhere is refused uncharged"
   for (const attachFieldsToBody of [true, "keyValues"]) {
     for (const onFile of [store, storeAndName]) await assertRefused(500, await withMultipart(context, { attachFieldsToBody, onFile }), form("one"));
   }
+});
+
+test("Fastify: a field that is an empty list does not hide keyValues", async (context) => {
+  const url = await withMultipart(context, { attachFieldsToBody: "keyValues", onFile: (part) => text(part.file) });
+  const part = (disposition, type, content) => `--b\r\nContent-Disposition: form-data; ${disposition}\r\nContent-Type: ${type}\r\n\r\n${content}\r\n`;
+  const parts = [part('name="topic"', "application/json", "[]"), part('name="file"; filename="a.txt"', "text/plain", "one"), "--b--"];
+  await assertRefused(500, url, new Blob(parts, { type: "multipart/form-data; boundary=b" }));
 });
 
 test("Fastify: a body that is still a stream is refused uncharged", async (context) => {
