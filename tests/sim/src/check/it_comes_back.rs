@@ -213,6 +213,7 @@ mod tests {
                 bursts: false,
                 operates: false,
                 reserves_apart: false,
+                starts_upgraded: false,
                 workload: Workload::Mixed,
                 nodes: 1,
                 wire,

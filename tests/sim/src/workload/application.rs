@@ -41,6 +41,8 @@ pub struct Application {
     pub operates: bool,
     /// Whether some reservations have keys with different tags, which may be on different shards.
     pub reserves_apart: bool,
+    /// Whether the cluster has the latest version from its start.
+    pub starts_upgraded: bool,
     /// The mix of calls to make, unless `floods` is set.
     pub workload: Workload,
     /// The number of machines whose addresses the client gets as endpoints.

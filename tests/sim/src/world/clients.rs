@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorate_client::Client;
+use quorate_node::internals::control::COMMANDS_VERSION;
 use rand::RngExt as _;
 use tokio::time::Instant;
 
@@ -36,6 +37,7 @@ impl World {
             bursts: self.plan.mix.leases,
             operates: self.plan.mix.operations,
             reserves_apart: self.plan.splits,
+            starts_upgraded: self.plan.release == COMMANDS_VERSION,
             workload: self.plan.workload,
             nodes: NODE_MACHINES,
             wire: SimWire {

@@ -3,6 +3,7 @@
 //!
 //! - The totals add up to the grants, adjustments and overruns, less what corrections gave back and resets cleared.
 //! - A correction or a node's rollback has lowered the total that has its charge, unless that is final or was reset.
+//! - A reset clears a total only if it is forced.
 //! - Rows do not overlap, a final one never changes, and a closing one changes only by a correction.
 //! - The plan and the override are the last ones acknowledged, so no delayed attempt has undone them.
 //! - A scheduled change takes effect at its instant, and outlasts a change that changes nothing.
@@ -153,7 +154,7 @@ impl Audit {
             Told::Corrected { grant, units: ..0, is_applied: true } => {
                 self.was_adjusted_down && !self.grants.contains_key(grant)
             }
-            _ => matches!(told, Told::Cleared(1..) | Told::Adjusted(..0)),
+            _ => matches!(told, Told::Cleared { units: 1.., .. } | Told::Adjusted(..0)),
         }
     }
 
@@ -201,7 +202,10 @@ impl Audit {
                 _ => return Ok((units, 0)),
             },
             Told::Expired => return Err("a handle has expired early, so its estimate stays charged".to_owned()),
-            Told::Cleared(units) => {
+            Told::Cleared { units: 1.., is_guarded: true } => {
+                return Err("a reset without force has cleared a total".to_owned());
+            }
+            Told::Cleared { units, .. } => {
                 self.coverage.add(Fault::TotalCleared, (units > 0).into());
                 -units
             }

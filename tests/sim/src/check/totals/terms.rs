@@ -8,7 +8,7 @@ use quorate_proto::v1::{Assignment, PlanChange, ScheduledChange, Subscription, W
 use crate::check::CheckResult;
 use crate::common::coverage::{Coverage, Fault};
 use crate::workload::billing::Told;
-use crate::workload::billing::policies::{MIN_LASTING_LIMIT, PLAN_WITH_WINDOW, billed_limit};
+use crate::workload::billing::policies::{MIN_LASTING_LIMIT, billed_limit};
 
 #[derive(Debug, Default)]
 pub(super) struct Terms {
@@ -62,8 +62,7 @@ impl Terms {
     /// Returns a time before which the window starts that has the units from before `next`. A change of the key's window
     /// moves them into the window that contains the change, which may start with it.
     fn last_start_us(&self, next: &ScheduledChange) -> i64 {
-        let plans = [&self.subscription.assignment, &next.assignment].map(plan_of);
-        next.at_us + i64::from(self.limit.is_some() || plans.contains(&PLAN_WITH_WINDOW))
+        next.at_us + i64::from(self.limit.is_some())
     }
 
     /// Returns whether the key may have left the plan that `row` names during its window.

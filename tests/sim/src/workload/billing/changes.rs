@@ -202,7 +202,7 @@ impl Operator {
     }
 
     async fn reset(&mut self, account: &Account) -> Told {
-        let force = !self.door.one_in(4);
+        let force = self.door.one_in(2);
         let cleared = if self.door.one_in(3) {
             let request = v1::ResetRequest { policy: account.policy.to_owned(), key: account.key.clone(), force };
             let reset = move |to: Attempt| async move {
@@ -226,7 +226,8 @@ impl Operator {
                 Err(error) => (!error.may_have_charged()).then_some(0),
             }
         };
-        cleared.map_or(Told::Unknown(i32::MIN.into()..=0), |units| Told::Cleared(units as i64))
+        let is_guarded = !force && self.door.app.starts_upgraded;
+        cleared.map_or(Told::Unknown(i32::MIN.into()..=0), |units| Told::Cleared { units: units as i64, is_guarded })
     }
 
     async fn set_override(&mut self, policy: &str, keys: Vec<String>) -> Told {

@@ -90,8 +90,13 @@ pub enum Told {
     },
     /// A handle was refused as expired, although it outlasts the run.
     Expired,
-    /// A reset cleared these units.
-    Cleared(i64),
+    /// A reset was answered.
+    Cleared {
+        /// The units that it has cleared.
+        units: i64,
+        /// Whether it lacked the `force` that clearing a total needs.
+        is_guarded: bool,
+    },
     /// A call may change the sum by any of these amounts, now or later.
     Unknown(RangeInclusive<i64>),
     /// This change of the plan has led to this subscription.

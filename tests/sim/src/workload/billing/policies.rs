@@ -20,10 +20,8 @@ pub const PREPAID: [(&str, [i64; 4]); 2] = [(TOPPED_UP, [3_600_000; 4]), (WALLET
 pub const CLOSING_ROWS: usize = 64;
 /// A policy that decisions leave out, although callers list it.
 pub(super) const DISABLED: &str = "unbilled";
-/// The plans. The second has its own short window, and the third is unlimited.
-pub(super) const PLANS: [&str; 3] = ["trial", PLAN_WITH_WINDOW, "enterprise"];
-/// The plan that has its own window.
-pub const PLAN_WITH_WINDOW: &str = "pro";
+/// The plans. The third is unlimited.
+pub(super) const PLANS: [&str; 3] = ["trial", "pro", "enterprise"];
 /// The lowest limit of an override without an end. All other limits are lower.
 pub const MIN_LASTING_LIMIT: u64 = 1_000;
 
@@ -78,7 +76,6 @@ fn billed(changes: usize) -> [PolicyDef; 3] {
         policy.keep_usage = Some(secs(3_600));
         let [mut trial, mut pro, mut enterprise] = PLANS.map(|_| Override::default());
         (trial.limit, pro.limit) = (billed_limit(PLANS[0]), billed_limit(PLANS[1]));
-        pro.window = (!is_calendar).then(|| secs([3, 2][changes % 2]));
         enterprise.unlimited = true;
         for (plan, numbers) in PLANS.into_iter().zip([trial, pro, enterprise]) {
             policy.set_plan(PlanLimit::new(plan, numbers));
