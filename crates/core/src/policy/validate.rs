@@ -66,6 +66,11 @@ impl PolicyDef {
                            another; give the override an end, or limit the rate with a second policy";
             return PolicyProblems::check(vec![FieldProblem { field: "window", message: message.to_owned() }]);
         }
+        if self.record_usage && value.until.is_some() && value.anchor.is_some() {
+            let message = "an anchor that ends would give the key another allowance in its billing period; give the anchor \
+                           to the key's plan, or raise the limit until the reset";
+            return PolicyProblems::check(vec![FieldProblem { field: "anchor", message: message.to_owned() }]);
+        }
         Ok(())
     }
 

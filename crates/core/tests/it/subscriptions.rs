@@ -149,6 +149,12 @@ fn window_that_would_cut_a_recorded_total_is_refused() {
         let text = format!("override = [{{ policy = 'p', key = 'k', window = '{window}' }}]\n{policy}");
         assert_eq!(read(&text).is_err_and(|it| it[0].message.contains("a lasting window")), is_refused, "{text}");
     }
+    for (end, is_refused) in [("", false), (", until = '2099-01-01T00:00:00Z'", true)] {
+        let text =
+            format!("override = [{{ policy = 'p', key = 'k', anchor = '2026-03-08T05:00:00Z'{end} }}]\n{BILLED}");
+        let problem = read(&text).err().map(|problems| problems[0].message.contains("an anchor that ends"));
+        assert_eq!(problem, is_refused.then_some(true), "{text}");
+    }
     for (policy, window, is_refused) in
         [(BILLED, "1d", true), (&daily, "2s", true), (&daily, "2d", true), (&daily, "1d", false)]
     {
