@@ -57,7 +57,8 @@ class Process:
     def __init__(self, directory: Path, command: Sequence[str], variables: Mapping[str, str]) -> None:
         self.directory, self.command = directory, command
         # Nothing of the user's own set-up may reach the program.
-        self.environment = {"PATH": os.environ["PATH"], "HOME": str(directory), "NO_COLOR": "1", **variables}
+        inherited = {name: os.environ[name] for name in ("PATH", "NODE_OPTIONS") if name in os.environ}
+        self.environment = {**inherited, "HOME": str(directory), "NO_COLOR": "1", **variables}
         directory.mkdir(parents=True, exist_ok=True)
         self.start()
 
