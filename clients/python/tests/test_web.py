@@ -401,3 +401,12 @@ def test_further_limit_can_count_the_address(build: Build, fake: FakeCluster, cl
     statuses = [web.get("/", headers={"x-forwarded-for": f"2001:db8::{n}"}).status_code for n in range(3)]
     assert (statuses, fake.remaining("two", "2001:db8::/64")) == ([200, 200, 429], 0)
     assert (fake.remaining("monthly", "ann"), fake.remaining("counters", "all")) == (4998, 998)
+
+
+def test_failure_counts_against_the_rate_of_a_caller_that_skips_the_billed_limit(
+    build: Build, fake: FakeCluster, client: Client
+) -> None:
+    policies = iter(["monthly", "two"])
+    web = build({"client": client, "policy": lambda _: next(policies), "refund_on": [200]})
+    assert [web.get("/").status_code for _ in range(2)] == [200, 200]
+    assert [fake.remaining(policy, "10.0.0.1") for policy in ("monthly", "two")] == [5000, 1]

@@ -70,6 +70,9 @@ pub(crate) const GUARD_LOW_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same once a caller has run up a debt. A window forgets that, and would otherwise give the margin anew each time.
 #[cfg(feature = "tower")]
 pub(crate) const GUARD_DEBT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// How long a caller's tickets wait for a further limiter, once that has denied one of its requests.
+#[cfg(feature = "tower")]
+pub(crate) const GUARD_DEPTH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time that a request beyond the margin waits for its turn, before it tries to reserve its units.
 #[cfg(feature = "tower")]
 pub(crate) const GUARD_WAIT_TIMEOUT: Duration = Duration::from_millis(50);

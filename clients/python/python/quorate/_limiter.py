@@ -199,6 +199,7 @@ class Limiter(Generic[Request]):
         self._responder = Responder(client._connection, listed(headers))
         self._warn = Warnings().warn
         self.is_guard = if_unchecked
+        self._has_billed_limit = False
         # A second call of a function in `also` needs a reason, because its author expects one call for each request.
         self._late_keys = LateKeys(needs_change=limits is None and has_user_in_context)
 
@@ -291,11 +292,14 @@ class Limiter(Generic[Request]):
         if exchange is not None and permit.is_held():
             exchange.permits.append(permit)
         has_id = decision.request_id is not None
+        self._has_billed_limit |= decision.is_billed
+        # A caller that skips the billed limits, as on a free tier, must not escape the others by failing.
+        refund_on = () if self._has_billed_limit and not decision.is_billed else self._refund_on
         # A guard's ticket holds its charge.
-        if self.is_guard or not (decision.is_billed or has_id or self._refund_on != ()):
+        if self.is_guard or not (decision.is_billed or has_id or refund_on != ()):
             return Admitted(decision, permit, self._responder, None)
         has_left = hang_up_probe(context) if exchange is None else exchange.has_left
-        bill = Bill(self._connection, decision, limits, has_id=has_id, refund_on=self._refund_on, has_left=has_left)
+        bill = Bill(self._connection, decision, limits, has_id=has_id, refund_on=refund_on, has_left=has_left)
         if (has_id and has_left()) or (exchange is not None and exchange.has_failed):
             return (yield from _abandon(bill, permit, context))
         _bills(context).append(bill)

@@ -44,6 +44,10 @@ impl Bill {
         if !(decided.is_billed() || rules.refund_on.is_some() || rules.refunds_if_canceled || decided.replayed) {
             return None;
         }
+        // A caller that skips the billed limits, as on a free tier, must not escape the others by failing.
+        if !(decided.is_billed() || decided.replayed) && rules.has_billed_limit() {
+            return None;
+        }
         let request = Arc::new(Charged { rules: Arc::clone(rules), decided: decided.clone() });
         if decided.is_billed() {
             rules.client.dispatcher.unfinished.add(Arc::<Charged>::downgrade(&request));

@@ -230,8 +230,8 @@ impl RateLimitLayer {
     }
 
     /// Bills the requests that have the same [`RequestId`], method, target and body only once. A request for which `id` returns
-    /// `None` is always charged, and so is one whose earlier charge was refunded. If any limit is billed, the others count every
-    /// repeat.
+    /// `None` is always charged, and so is one whose earlier charge was refunded. The ID covers the billed limits, or else those
+    /// of a day or longer. The others count every repeat.
     ///
     /// The handler must return the result that it has stored under [`Decided::request_id`], if there is one, or a repeat gets its
     /// work for free. An ID that comes again with other costs gets status 422.

@@ -31,6 +31,7 @@ use crate::transport::wall;
 use crate::types::charge::Charge;
 use crate::types::check_spec::{Limit, limit};
 use crate::types::decision::{Decision, LimitDecision};
+use crate::types::policies::Property;
 use crate::types::request::RequestId;
 
 /// The cause recorded in the placeholder decision if a limit in shadow mode finds no key.
@@ -174,6 +175,10 @@ impl Rules {
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Rule> {
         std::iter::once(&self.first).chain(&self.others)
+    }
+
+    pub(super) fn has_billed_limit(&self) -> bool {
+        self.all().any(|rule| self.client.dispatcher.has_property(&rule.policy, Property::Billed))
     }
 
     /// Returns each rule with the name of its policy, which is `first` for the first rule.

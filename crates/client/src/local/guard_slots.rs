@@ -28,6 +28,9 @@ pub(crate) struct Slot {
     marks: AtomicU32,
     /// The time until which every request must ask the cluster first, in milliseconds since the table was created.
     low_until_ms: AtomicU64,
+    /// The number of later limiters that granted a request before another denied it, and the time until which that counts.
+    depth: AtomicU32,
+    depth_until_ms: AtomicU64,
     changed: Notify,
 }
 
@@ -63,6 +66,19 @@ impl GuardSlots {
         self.slots[index].low_until_ms.fetch_max(until, Ordering::SeqCst);
         self.slots[index].marks.fetch_add(1, Ordering::SeqCst);
         self.slots[index].changed.notify_waiters();
+    }
+
+    /// Returns the number of later limiters that should leave the slot's tickets to a further one.
+    pub(crate) fn depth(&self, index: usize) -> u32 {
+        let until = self.slots[index].depth_until_ms.load(Ordering::Relaxed);
+        let is_recent = until > 0 && self.millis_after(Duration::ZERO) < until;
+        if is_recent { self.slots[index].depth.load(Ordering::Relaxed) } else { 0 }
+    }
+
+    /// Records that a limiter has denied a request after `passes` others had granted it.
+    pub(crate) fn mark_depth(&self, index: usize, passes: u32) {
+        self.slots[index].depth.store(passes.max(self.depth(index)), Ordering::Relaxed);
+        self.slots[index].depth_until_ms.store(self.millis_after(caps::GUARD_DEPTH_TIMEOUT), Ordering::Relaxed);
     }
 
     fn millis_after(&self, wait: Duration) -> u64 {

@@ -232,3 +232,16 @@ async fn replay_counts_against_the_rate_although_no_limit_is_billed() {
         assert_eq!(cluster.remaining("quota", "k"), Some(100 - u64::from(has_quota)));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn failure_counts_against_the_rate_of_a_caller_that_skips_the_billed_limit() {
+    let policies = "policy = [
+        { name = 'rate', algorithm = 'sliding_log', limit = 3, window = '1h' },
+        { name = 'quota', algorithm = 'fixed_window', limit = 100, calendar = 'day', record_usage = true },
+    ]";
+    let cluster = FakeCluster::from_toml(policies).unwrap();
+    let client = cluster.connect().await.unwrap();
+    let layer = billing(&client).only_if(|_| false).also("rate", |_: &Parts| Some("k".to_owned()));
+    send(&client, &layer.refund_on(|status| status.is_server_error()), "one", Ending::Status(500)).await;
+    assert_eq!(cluster.remaining("rate", "k"), Some(2));
+}

@@ -271,3 +271,26 @@ async fn closing_the_client_finishes_a_background_charge() {
     client.close().await;
     assert_eq!(cluster.granted("address", "everyone"), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn flood_that_a_second_later_limiter_denies_takes_no_refill() {
+    let cluster = start();
+    cluster.set_slow(AUTHENTICATION);
+    let client = cluster.connect_with(Client::builder().deadline(Duration::from_secs(1))).await.unwrap();
+    let layer = |policy: &str| RateLimitLayer::new(client.clone(), policy).key(Everyone);
+    let handler = service_fn(async |_: Request<()>| Ok::<_, Infallible>(Response::new(())));
+    let second = layer("spent").layer(handler);
+    let slow = service_fn(move |request| {
+        let response = second.clone().oneshot(request);
+        async {
+            sleep(SLOW_AUTHENTICATION).await;
+            response.await
+        }
+    });
+    let service = layer("refilling").if_unchecked().layer(layer("user").layer(slow));
+    for _ in 0..20 {
+        let responses = join_all((0..40).map(|_| service.clone().oneshot(Request::new(())))).await;
+        assert!(responses.iter().all(|response| response.as_ref().unwrap().status() == 429));
+    }
+    assert!(cluster.remaining("refilling", "everyone") >= Some(90), "{:?}", cluster.remaining("refilling", "everyone"));
+}

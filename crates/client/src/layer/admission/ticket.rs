@@ -8,6 +8,9 @@
 //!  prepaid or passed ─── a later limiter refuses the request ─► refunded
 //! ```
 //!
+//! A refund to a token bucket loses the refill since the charge. So once a second later limiter has denied a caller's request, the
+//! first leaves that caller's tickets deferred.
+//!
 //! Invariant: every ticket is charged unless it is waived or refused.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -36,7 +39,16 @@ impl Ticket {
     pub(super) fn new(client: &Client, limits: &[Limit<'_>], terms: &Terms, index: usize, payment: Payment) -> Ticket {
         let limits = limits.iter().map(OwnedLimit::new).collect();
         let is_counted = matches!(payment, Payment::Deferred);
-        let entry = Entry { client: client.clone(), limits, terms: *terms, index, payment, is_counted };
+        let entry = Entry {
+            client: client.clone(),
+            limits,
+            terms: *terms,
+            index,
+            payment,
+            is_counted,
+            passes: 0,
+            joins: false,
+        };
         Ticket(Arc::new(Mutex::new(Some(Due(Some(entry))))))
     }
 
@@ -66,8 +78,18 @@ impl Ticket {
             Arc::ptr_eq(&entry.client.dispatcher, &client.dispatcher)
                 && (!entry.terms.shadow || entry.limits.iter().all(is_named))
         })?;
-        // That check is exact, so the request needs no margin.
-        due.0.iter_mut().for_each(Entry::leave_slot);
+        let entry = due.0.as_mut()?;
+        entry.joins = match entry.payment {
+            Payment::Deferred => {
+                entry.passes >= slots_of(client).depth(entry.index) || entry.limits.iter().any(is_named)
+            }
+            Payment::Prepaid(_) => true,
+            Payment::Passed(_) => false,
+        };
+        if entry.joins {
+            // That check is exact, so the request needs no margin.
+            entry.leave_slot();
+        }
         Some(due)
     }
 
@@ -76,16 +98,21 @@ impl Ticket {
         let mut entry = due.disarm();
         if let Some(decision) = decision {
             learn(slots_of(&entry.client), entry.index, decision, |name| entry.has(name));
+            if !decision.allowed && entry.passes > 0 {
+                slots_of(&entry.client).mark_depth(entry.index, entry.passes);
+            }
         }
         let Some(grant) = decision.filter(|decision| decision.allowed) else { return Box::pin(entry.refund()).await };
-        let paid = match &mut entry.payment {
-            Payment::Deferred => {
-                let own = grant.limits.iter().filter(|limit| entry.has((&limit.policy, &limit.key)));
-                Charge::of(own).map(Prepayment::Charged)
-            }
-            Payment::Prepaid(paid) | Payment::Passed(paid) => paid.take(),
-        };
-        entry.payment = Payment::Passed(paid);
+        entry.passes += 1;
+        if entry.joins {
+            entry.payment = Payment::Passed(match &mut entry.payment {
+                Payment::Deferred => {
+                    let own = grant.limits.iter().filter(|limit| entry.has((&limit.policy, &limit.key)));
+                    Charge::of(own).map(Prepayment::Charged)
+                }
+                Payment::Prepaid(paid) | Payment::Passed(paid) => paid.take(),
+            });
+        }
         *self.lock() = Some(Due(Some(entry)));
     }
 
@@ -112,12 +139,15 @@ impl Due {
 
     /// Returns whether the later limiter's check counts `name` for this ticket.
     pub(super) fn has(&self, name: (&str, &str)) -> bool {
-        !matches!(self.entry().payment, Payment::Passed(_)) && self.entry().has(name)
+        self.entry().joins && self.entry().has(name)
     }
 
     /// Changes a later limiter's `limits` so that the request pays each of the ticket's once.
     pub(super) fn join<'a>(&'a self, limits: &mut Vec<Limit<'a>>) {
         let entry = self.entry();
+        if !entry.joins {
+            return;
+        }
         for own in &entry.limits {
             match (limits.iter().position(|limit| limit.name() == own.name()), &entry.payment) {
                 (None, Payment::Deferred) => limits.push(own.borrowed()),
@@ -147,6 +177,10 @@ struct Entry {
     payment: Payment,
     /// Whether the request is among the deferred ones of its slot.
     is_counted: bool,
+    /// The number of later limiters that have granted the request.
+    passes: u32,
+    /// Whether the check of the limiter that has the ticket counts its limits.
+    joins: bool,
 }
 
 pub(super) enum Payment {

@@ -309,6 +309,9 @@ async fn decision_says_what_each_policy_does_in_an_outage_and_whether_it_is_bill
     for status in [200, 429] {
         let answer = post(&api, "/v1/check", &[], &body).await;
         assert_eq!(answer.status, status);
-        assert_eq!(answer.headers["quorate-policies"], "open;quota, closed;billed, local;paced, open;quota, closed;permit");
+        assert_eq!(
+            answer.headers["quorate-policies"],
+            "open;quota, closed;billed, local;paced, open;quota, closed;permit"
+        );
     }
 }
