@@ -61,7 +61,9 @@ export async function play(topic, response, { client, decision, timeOut }) {
       timeOut();
       await new Promise(() => {});
     } else if (step.startsWith("raise ")) {
-      throw Object.assign(new Error("the handler refuses"), { statusCode: Number(step.slice("raise ".length)) });
+      const status = Number(step.slice("raise ".length));
+      // These are the members of an error of http-errors.
+      throw Object.assign(new Error("the handler refuses"), { status, statusCode: status, expose: true });
     } else {
       return step === "stream" ? Readable.from(chunks(next), { objectMode: false }) : Number(step);
     }

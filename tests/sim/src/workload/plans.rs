@@ -40,7 +40,7 @@ pub(super) fn policies(turns: usize, mix: OptionMix) -> [PolicyDef; 3] {
     for (plan, amounts) in NAMES.into_iter().zip([[3, 5, 4], [30, 16, 24]]) {
         let [mut of_metered, mut of_bucket, mut of_quota] = [(); 3].map(|()| Override::default());
         let amount = amounts[turns % 3];
-        (of_metered.limit, of_metered.window) = (Some(amount), (turns % 2 == 1).then(|| secs(2)));
+        of_metered.limit = Some(amount);
         // Each capacity has its own rate, as in an override.
         (of_bucket.capacity, of_bucket.refill) = (Some(amount), Some(rate((3 * amount + 1, 7))));
         of_quota.limit = Some(4 * amount);
