@@ -101,7 +101,7 @@ def test_attempts_of_a_process_that_dies_count_but_lock_nothing(cluster: Cluster
 def test_django_backend_guards_every_way_to_sign_in(cluster: Cluster) -> None:
     (backend,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     (cluster.directory / "signin.py").write_text(
-        substitute(backend, {"Lockout(limiter)": f"Lockout(type(limiter)(timeout={LONG_DEADLINE_SECONDS}))"})
+        substitute(backend, {"Lockout(limiter)": f"Lockout(type(limiter)(timeout={LONG_DEADLINE_SECONDS or None}))"})
     )
     variables = environment(cluster) | {"PYTHONDONTWRITEBYTECODE": "1"}
     variables["PYTHONPATH"] += f":{cluster.directory}:{EXAMPLES / 'django'}"
