@@ -159,9 +159,11 @@ def test_refused_request_costs_its_address_once(
 @pytest.mark.only(*APPLICATIONS)
 def test_wrong_tokens_are_limited_and_then_look_like_right_ones(app: Application, framework: str) -> None:
     def looks(answer: Answer) -> list[str]:
-        """Leaves out the times, which differ between any two requests."""
+        """Leaves out the times, which differ between any two requests, and whose digits change the length."""
         headers = (f"{name.lower()}: {value}" for name, value in answer.headers.items())
-        timeless = (re.sub(r"^(date|retry-after|x-ratelimit-reset): .*", r"\1", header) for header in headers)
+        timeless = (
+            re.sub(r"^(date|content-length|retry-after|x-ratelimit-reset): .*", r"\1", header) for header in headers
+        )
         return [str(answer.status), *sorted(timeless), re.sub(r"\d+", "", answer.body)]
 
     source = new_address()
