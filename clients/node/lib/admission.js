@@ -5,13 +5,13 @@
 /** @import { LimiterClient, Outcome } from "./request-check.js" */
 /** @import { Visit } from "./visits.js" */
 
-const { ABANDON, INTERNALS } = require("./client.js");
+const { INTERNALS } = require("./client.js");
 const { Connection, nodeResponse } = require("./connection.js");
 const { Ending, parseRefundOn } = require("./ending.js");
 const { QuorateError, withStatus } = require("./error.js");
 const { slotOf } = require("./guard-slots.js");
 const { stackedHeaders } = require("./headers.js");
-const { limitName } = require("./keys.js");
+const { isSameLimit } = require("./keys.js");
 const { hasToken } = require("./late-keys.js");
 const { flag, only } = require("./options.js");
 const { orderId } = require("./order-id.js");
@@ -104,9 +104,7 @@ function admitter(factory, settings, otherOptions = []) {
   if (isGuard && refundOn) throw new TypeError("ifUnchecked excludes refundOn; give that to the limiter after authentication");
   /** Whether a token has reached the guard without its user, which shows that wrong ones do. */
   let precedesRefusals = false;
-  /** Whether a request has met a further limiter after this one. A refund is whole, so a guard's limits may then need a check of their own. */
-  let isFollowed = false;
-  const onFollowed = () => void (isFollowed = client[ABANDON] !== undefined);
+  const limiter = { isFollowed: false };
   const listed = (settings.limits ?? []).flatMap(({ policy }) => (typeof policy === "string" ? { policy } : []));
   /** Whether the limiter is known to have a billed limit. If so, `refundOn` refunds no others, even for a request that skips it. */
   let hasBilled = false;
@@ -162,8 +160,8 @@ function admitter(factory, settings, otherOptions = []) {
       if (request.user || request.auth) warn(client, "after authentication", TOO_LATE);
       else precedesRefusals = true;
     }
-    const seen = visit.seen.flatMap((one) => (one.client === client ? one.limits.map(limitName) : []));
-    const limits = seen.length === 0 ? selected : selected.filter((limit) => !seen.includes(limitName(limit)));
+    const seen = visit.seen.flatMap((one) => (one.client === client ? one.limits : []));
+    const limits = seen.length === 0 ? selected : selected.filter((limit) => !seen.some((one) => isSameLimit(one, limit)));
     /** @type {Admission} */
     let admission = { allowed: true, headers: {} };
     if (limits.length === 0) return admission;
@@ -202,39 +200,37 @@ function admitter(factory, settings, otherOptions = []) {
     if (bound.isTooLarge) return refusal("tooLarge", selected);
     const order = bound.requestId === undefined ? undefined : { requestId: bound.requestId, requestTtlMs };
     await client[INTERNALS]?.probe.learn(selected);
-    if (refundOn) hasBilled ||= client[INTERNALS]?.policies.isBilled([...listed, ...selected]) ?? false;
+    if (refundOn) hasBilled ||= [listed, selected].some((limits) => client[INTERNALS]?.policies.isBilled(limits));
 
     visit.tickets = visit.tickets.filter((ticket) => !ticket.isSettled);
     const all = visit.tickets.filter((ticket) => ticket.client === client);
     // The request has been charged, and answered as after a timeout. Its handler must not run without these limits.
     if (all.some((ticket) => ticket.isClosed)) return refusal("ended", selected);
-    for (const ticket of all) ticket.onFollowed?.();
-    const tickets = all.filter((ticket) => ticket.isDue(selected));
     let limits = selected;
-    for (const ticket of tickets) limits = ticket.takeOver(limits);
+    const tickets = all.filter((ticket) => {
+      const joined = ticket.takeOver(limiter, limits);
+      limits = joined ?? limits;
+      return joined !== undefined;
+    });
     if (limits.length === 0) {
-      for (const ticket of tickets) ticket.pay(undefined, onFollowed);
+      for (const ticket of all) ticket.pass(limiter);
       return { allowed: true, headers: {} };
     }
-    const guardNames = tickets.flatMap((ticket) => ticket.limits.map(limitName));
-    const guardLimits = limits.filter((limit) => guardNames.includes(limitName(limit)));
+    const guardLimits = limits.filter((limit) => tickets.some((ticket) => ticket.limits.some((own) => isSameLimit(own, limit))));
     /** @type {(decision: Api.Decision) => void} */
     const onDecision = (decision) => tickets.forEach((ticket) => ticket.record(decision));
-    // A denial sets the slot's depth, so only a burst can cost the address more than one request.
-    const mayUndo = isFollowed && tickets.some((ticket) => ticket.isInBurst);
 
     let outcome;
-    for (const ticket of all) ticket.startCheck();
     try {
-      outcome = await checkRequest(client, { limits, guardLimits, order, refundsByStatus: refundOn !== undefined, mayUndo, onDecision });
+      outcome = await checkRequest(client, { limits, guardLimits, order, refundsByStatus: refundOn !== undefined, onDecision });
       if (order) outcome.decision.requestId = order.requestId;
       return admissionOf(exchange, visit, limits, outcome);
     } catch (error) {
       return refusalFor(error, limits);
     } finally {
-      for (const ticket of all) ticket.endCheck(outcome?.decision);
-      if (outcome?.decision.allowed) for (const ticket of tickets) ticket.pay(outcome.undo, onFollowed);
-      else await Promise.all(all.map((ticket) => ticket.cancel()));
+      const decision = outcome?.decision;
+      if (decision?.allowed) for (const ticket of all) ticket.pass(limiter);
+      else await Promise.all(all.map((ticket) => ticket.cancel(decision !== undefined)));
     }
   }
 

@@ -10,7 +10,7 @@ const SLOTS = 16_384;
 /** The most requests of one slot that run uncharged, and so the most by which a process lets a key exceed its limit. */
 const MAX_DEFERRED = 8;
 const SHORTEST_LOW_MS = 60_000;
-const DEPTH_TTL_MS = 60_000;
+const DENIAL_TTL_MS = 60_000;
 /** A window forgets a debt, and would otherwise give the margin anew each time. */
 const DEBT_LOW_MS = 86_400_000;
 /** How long a further request waits for its turn before it first tries to reserve its units, and before each later try. */
@@ -49,10 +49,7 @@ class Slot {
   /** How often the slot has been marked as low. */
   #marks = 0;
   #lowUntil = -Infinity;
-  #depth = 0;
-  #depthUntil = -Infinity;
-  /** The later limiters' checks that are under way for the slot's requests. */
-  laterChecks = 0;
+  #deniedUntil = -Infinity;
   /**
    * Each wakes one request that waits for its turn, in the order of their arrival.
    * @type {Set<() => void>}
@@ -102,16 +99,14 @@ class Slot {
     }
   }
 
-  /** The number of later limiters that had granted the slot's last request which a further one denied, or 0 a minute after that. */
-  get depth() {
-    return performance.now() < this.#depthUntil ? this.#depth : 0;
+  /** Whether a further limiter could deny many of the slot's requests: they come in a burst, or it has just denied one. */
+  get isAtRisk() {
+    return this.#deferred > 1 || performance.now() < this.#deniedUntil;
   }
 
-  /** @param {number} passes The number of later limiters that have granted a request before one denied it. */
-  recordDenial(passes) {
-    if (passes === 0) return;
-    this.#depth = passes;
-    this.#depthUntil = performance.now() + DEPTH_TTL_MS;
+  /** Records that a limiter has denied a request which another had granted. */
+  markDenied() {
+    this.#deniedUntil = performance.now() + DENIAL_TTL_MS;
   }
 
   get #isLow() {

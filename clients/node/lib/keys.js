@@ -37,4 +37,7 @@ async function bounded(key) {
 /** @type {(limit: { policy: string, key: unknown }) => string} */
 const limitName = ({ policy, key }) => `${policy} ${key}`;
 
-module.exports = { bounded, ifShort, limitName, sha256 };
+/** @type {(one: { policy: string, key: unknown }, other: { policy: string, key: unknown }) => boolean} */
+const isSameLimit = (one, other) => one.policy === other.policy && String(one.key) === String(other.key);
+
+module.exports = { bounded, ifShort, isSameLimit, limitName, sha256 };

@@ -21,6 +21,9 @@ const FROM_MIDDLEWARE = Symbol("fromMiddleware");
 /** Marks the options of a check that middleware may refund after its handler, and that has no request ID. */
 const REFUNDED_LATER = Symbol("refundedLater");
 
+/** @type {(value: unknown) => boolean} */
+const isObject = (value) => typeof value === "object" && value !== null;
+
 /**
  * Returns `options`. Throws unless it is an object, and each of its members is in one of `lists`.
  * @template T
@@ -52,4 +55,4 @@ function flag(options, name, otherwise) {
   return value;
 }
 
-module.exports = { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, FROM_MIDDLEWARE, KEYED, NAMED, OVERRIDE, PEEK, REFUNDED_LATER, RESERVE, UNSCHEDULE, flag, only };
+module.exports = { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, FROM_MIDDLEWARE, KEYED, NAMED, OVERRIDE, PEEK, REFUNDED_LATER, RESERVE, UNSCHEDULE, flag, isObject, only };

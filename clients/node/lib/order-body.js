@@ -6,6 +6,7 @@
 const { withStatus } = require("./error.js");
 const { headerOf } = require("./headers.js");
 const { sha256 } = require("./keys.js");
+const { isObject } = require("./options.js");
 const { builtin } = require("./policy-cache.js");
 const { sleep } = require("./time.js");
 
@@ -19,9 +20,6 @@ const MAY_BE_EMPTY = /json|urlencoded/i;
 const [FIRST_CHUNK_WAIT_MS, FIRST_CHUNK_INTERVAL_MS] = [1000, 5];
 const PARTIAL_FORM = "a part of the form may be outside request.body and request.files (@fastify/multipart needs attachFieldsToBody: true)";
 const REMEDY = "put the limiter after a parser that reads it, or make requestId return { id, bodyDigest }; nothing was charged";
-
-/** @type {(value: unknown) => boolean} */
-const isObject = (value) => typeof value === "object" && value !== null;
 
 /** @type {(cause: string) => Error} */
 const unseen = (cause) => new Error(`cannot bind the request ID to the body, as ${cause}; ${REMEDY}`);

@@ -1,9 +1,8 @@
-// Decides the limits of one request in up to four calls, of which each runs only if the earlier ones are granted:
+// Decides the limits of one request in up to three calls, of which each runs only if the earlier ones are granted:
 //
 //   part         limits                                           if a later part fails     after the handler
 //   permit       concurrency limits                               it is released            it is released
 //   counted      all others                                       it is refunded            it stays charged
-//   guarded      a guard's, if a later limiter may deny           it is refunded            it stays charged
 //   refundable   see `refundablePart`                                                       `Ending` decides
 //
 // Invariant: only the refundable part is under the customer's ID, so a replay counts against all other limits.
@@ -33,7 +32,7 @@ const HOLD_TTL_MS = 10_000;
  * @property {Api.Limit[]} [guardLimits] Those of `limits` that are a guard's, and so neither billed nor refundable.
  * @property {{ requestId: string, requestTtlMs: number | undefined }} [order]
  * @property {boolean} [refundsByStatus]
- * @property {boolean} [mayUndo] Whether the caller may call `undo`, so that `guardLimits` need a check of their own.
+ * @property {boolean} [mayUndo] Whether the caller may call `undo`. All limits must then be a guard's.
  * @property {(decision: Api.Decision) => void} [onDecision] Sees the decision of each part.
  */
 /**
@@ -117,9 +116,8 @@ function giveBack(client, grant) {
 async function checkParts(client, limits, plan) {
   const { guardLimits = [], mayUndo, onDecision } = plan;
   const { order, ...refundable } = refundablePart(client, limits, plan);
-  const guarded = mayUndo ? limits.filter((limit) => guardLimits.includes(limit)) : [];
-  const counted = limits.filter((limit) => !guarded.includes(limit) && !refundable.limits.includes(limit));
-  const parts = [counted, guarded, refundable.limits].filter((part) => part.length > 0);
+  const counted = limits.filter((limit) => !refundable.limits.includes(limit));
+  const parts = [counted, refundable.limits].filter((part) => part.length > 0);
 
   /** @type {Api.Decision[]} */
   const grants = [];
@@ -128,7 +126,7 @@ async function checkParts(client, limits, plan) {
       const isRefundable = part === refundable.limits;
       if (isRefundable) await client[INTERNALS]?.returns.of(part);
       // With `true`, the check gets a short-lived ID of the client's own, by which it can be refunded.
-      const refundIfLate = part === guarded || parts.length > 1 ? true : "gateway";
+      const refundIfLate = mayUndo || parts.length > 1 ? true : "gateway";
       const decision = await check(client, part, isRefundable ? refundableOptions(order) : { refundIfLate });
       onDecision?.(decision);
       if (!decision.allowed) return { decision };
@@ -146,7 +144,7 @@ async function checkParts(client, limits, plan) {
   /** @type {Outcome} */
   const outcome = { decision };
   if (isRefundable) outcome.refundable = refundable;
-  if (guarded.length > 0) outcome.undo = () => giveBack(client, grants[parts.indexOf(guarded)]);
+  if (mayUndo) outcome.undo = () => giveBack(client, last);
   return outcome;
 }
 

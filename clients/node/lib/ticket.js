@@ -3,12 +3,12 @@
 //   the ticket ends as                                  deferred                           prepaid
 //   a later limiter takes it over, and grants           it has joined that check           it stays charged
 //   that limiter denies, or gets no decision            it costs nothing                   it is refunded
-//   it grants, and a further limiter does not           it is refunded, if it has `undo`   it is refunded
+//   it grants, and a further limiter does not           it stays charged                   it is refunded
 //   a CORS preflight succeeds                           it costs nothing                   it is refunded
 //   any other response starts, or the request ends      it is charged in the background    it stays charged
 //
-// A refund loses a token bucket's refill since the charge. So a deferred ticket stays open past as many limiters as its slot's
-// `depth`, and costs nothing if one of them denies.
+// A refund loses a token bucket's refill since the charge. So a limiter that another is known to follow leaves a deferred ticket
+// open during a burst, and after the other has denied a request of its slot. It then costs nothing if either denies.
 //
 // Invariant: a ticket ends once. A deferred one counts in its slot until a later limiter has taken it over or has refused its
 // request, or the slot has seen its charge.
@@ -21,7 +21,7 @@ const { INTERNALS } = require("./client.js");
 const { Connection } = require("./connection.js");
 const { DEBT_LOW_MS } = require("./guard-slots.js");
 const { headerOf } = require("./headers.js");
-const { limitName } = require("./keys.js");
+const { isSameLimit } = require("./keys.js");
 const { check } = require("./request-check.js");
 
 /**
@@ -43,19 +43,21 @@ function namesIn(given) {
   return typeof given === "object" && given !== null ? Object.keys(given) : [];
 }
 
+/** @typedef {{ isFollowed: boolean }} LaterLimiter It is followed once a request that it had granted has met a further one. */
+
 class Ticket {
   #request;
   #slot;
   #endCharge;
   /** @type {"open" | "taken" | "paid" | "settled" | "closed"} */
   #state = "open";
-  /** The number of later limiters that have granted the request. */
-  #passes = 0;
+  /** Whether the request is among the deferred ones of its slot. */
+  #isCounted;
   /**
-   * Tells the limiter that has granted this ticket that another one follows it.
-   * @type {(() => void) | undefined}
+   * The later limiter that has granted the request last.
+   * @type {LaterLimiter | undefined}
    */
-  onFollowed;
+  #grantedBy;
 
   /**
    * @param {LimiterClient} client
@@ -70,6 +72,7 @@ class Ticket {
     this.#request = request;
     this.#slot = slot;
     this.#endCharge = endCharge;
+    this.#isCounted = !endCharge;
   }
 
   /** Whether the request has been answered or has ended before any limiter took this ticket over. */
@@ -81,50 +84,26 @@ class Ticket {
     return this.#state === "settled";
   }
 
-  /** Whether a later limiter is checking another request of the slot. */
-  get isInBurst() {
-    return this.#slot.laterChecks > 0;
-  }
-
   /**
-   * Returns whether a later limiter must take the ticket over.
+   * Hands the ticket to a later limiter, which must then call `pass` or `cancel`.
+   * @param {LaterLimiter} limiter
    * @param {Api.Limit[]} limits Those of that limiter.
-   * @returns {boolean}
+   * @returns {Api.Limit[] | undefined} The limits that it must check, unless it leaves the ticket as it is.
    */
-  isDue(limits) {
-    if (this.#state !== "open") return false;
-    if (this.#endCharge || this.#passes >= this.#slot.depth) return true;
-    const names = limits.map(limitName);
-    return this.limits.some((own) => names.includes(limitName(own)));
-  }
-
-  /** Records that a later limiter starts its check. It must then call `endCheck`. */
-  startCheck() {
-    this.#slot.laterChecks++;
-  }
-
-  /** @param {Api.Decision} [decision] Absent if the check has failed. */
-  endCheck(decision) {
-    this.#slot.laterChecks--;
-    if (decision?.allowed) this.#passes++;
-    else if (decision) this.#slot.recordDenial(this.#passes);
-  }
-
-  /**
-   * Hands the ticket to a later limiter, which must then call `pay` or `cancel`.
-   * @param {Api.Limit[]} limits Those of that limiter.
-   * @returns {Api.Limit[]} The limits that it must check.
-   */
-  takeOver(limits) {
-    this.#state = "taken";
+  takeOver(limiter, limits) {
+    if (this.#grantedBy) this.#grantedBy.isFollowed = true;
+    if (this.#state !== "open") return undefined;
     if (!this.#endCharge) {
-      // That check is exact, so the request needs no margin.
-      this.#slot.endDeferred();
-      const names = limits.map(limitName);
-      return [...limits, ...this.limits.filter((own) => !names.includes(limitName(own)))];
+      const unnamed = this.limits.filter((own) => !limits.some((limit) => isSameLimit(limit, own)));
+      if (limiter.isFollowed && this.#slot.isAtRisk && unnamed.length === this.limits.length) return undefined;
+      this.#state = "taken";
+      // That check is exact, so the request needs no margin. Before a further limiter, its place shows others the burst.
+      if (!limiter.isFollowed) this.#leaveSlot();
+      return unnamed.length === 0 ? limits : [...limits, ...unnamed];
     }
+    this.#state = "taken";
     return limits.flatMap((limit) => {
-      const paid = this.limits.find((own) => limitName(own) === limitName(limit));
+      const paid = this.limits.find((own) => isSameLimit(own, limit));
       if (!paid) return limit;
       const cost = (limit.cost ?? 1) - (paid.cost ?? 1);
       return cost <= 0 ? [] : { ...limit, cost };
@@ -136,24 +115,22 @@ class Ticket {
     this.#slot.record(this.limits, decision);
   }
 
-  /**
-   * Records the grant of the limiter that has taken the ticket over.
-   * @param {(() => Promise<unknown>) | undefined} undo Refunds the limits that have joined its check.
-   * @param {() => void} onFollowed
-   * @returns {void}
-   */
-  pay(undo, onFollowed) {
+  /** @param {LaterLimiter} limiter It has granted the request. */
+  pass(limiter) {
+    this.#grantedBy = limiter;
+    if (this.#state !== "taken") return;
     this.#state = "paid";
-    this.#endCharge ??= async (/** @type {boolean} */ isCharged) => isCharged || undo?.();
-    this.onFollowed = onFollowed;
+    this.#leaveSlot();
   }
 
   /**
    * Ends the ticket, as a limiter has refused its request.
+   * @param {boolean} isDenied False if the check has failed.
    * @returns {Promise<void>} It never rejects.
    */
-  async cancel() {
-    if (this.#state === "open" && !this.#endCharge) this.#slot.endDeferred();
+  async cancel(isDenied) {
+    if (isDenied && this.#grantedBy) this.#slot.markDenied();
+    if (!this.isClosed) this.#leaveSlot();
     if (!this.isSettled && !this.isClosed) await this.#settle(false);
   }
 
@@ -169,7 +146,7 @@ class Ticket {
     this.#state = "closed";
     const isFree = status >= 200 && status < 300 && isPreflight(this.#request) && headerNames().some((name) => /^access-control-allow-/i.test(`${name}`));
     if (this.#endCharge) return this.#track(this.#endCharge(!isFree));
-    if (isFree) this.#slot.endDeferred();
+    if (isFree) this.#leaveSlot();
     else this.#track(this.#chargeLate());
   }
 
@@ -189,6 +166,11 @@ class Ticket {
     };
     connection.watchHandshake(() => this.close());
     connection.onClose(() => this.close());
+  }
+
+  #leaveSlot() {
+    if (this.#isCounted) this.#slot.endDeferred();
+    this.#isCounted = false;
   }
 
   /** @param {boolean} isCharged */
@@ -213,7 +195,7 @@ class Ticket {
       // The client has logged the cause, and the next request meets it in its own check.
       this.#slot.markLow();
     } finally {
-      this.#slot.endDeferred();
+      this.#leaveSlot();
     }
   }
 

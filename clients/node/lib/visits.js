@@ -5,6 +5,8 @@
 /** @import { Proxies } from "./proxies.js" */
 /** @import { Ticket } from "./ticket.js" */
 
+const { isObject } = require("./options.js");
+
 /**
  * @typedef {object} Visit
  * @property {{ client: object, limits: Api.Limit[] }[]} seen The limits of each limiter that the request has passed.
@@ -18,9 +20,6 @@
  * @type {WeakMap<object, Visit>}
  */
 const visits = new WeakMap();
-
-/** @type {(value: unknown) => boolean} */
-const isObject = (value) => typeof value === "object" && value !== null;
 
 /** @type {() => Visit} */
 const newVisit = () => ({ seen: [], tickets: [], endings: [] });

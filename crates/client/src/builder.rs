@@ -146,7 +146,7 @@ impl ClientBuilder {
     /// Sets the time that each check waits for its decision, at most one hour.
     ///
     /// By default, a check that fails closed waits 3 s, which outlasts the election of a leader. One that a fallback can
-    /// decide waits 50 ms. Once an outage has lasted that long, checks no longer wait.
+    /// decide waits 1 s. Once an outage has lasted that long, checks no longer wait.
     ///
     /// The deadline covers everything: queueing, connecting, finding a new leader, retries, and waking the caller, for
     /// which up to 2 ms are set aside. If it passes without a response, the policy's `on_unavailable` setting decides
@@ -158,14 +158,6 @@ impl ClientBuilder {
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadlines = Deadlines { with_fallback: deadline, fail_closed: deadline };
         self
-    }
-
-    /// Sets the deadlines of a gateway: its operator's `deadline`, or else the defaults with a longer one for checks that
-    /// have a fallback.
-    #[doc(hidden)]
-    pub fn gateway_deadline(mut self, deadline: Option<Duration>) -> Self {
-        self.deadlines.with_fallback = caps::OUTAGE_LATENCY;
-        deadline.into_iter().fold(self, Self::deadline)
     }
 
     /// Keeps the policies in no file. For a client that is only created while the cluster answers.

@@ -72,7 +72,7 @@ pub(crate) const GUARD_LOW_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const GUARD_DEBT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// How long a caller's tickets wait for a further limiter, once that has denied one of its requests.
 #[cfg(feature = "tower")]
-pub(crate) const GUARD_DEPTH_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const GUARD_DENIAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time that a request beyond the margin waits for its turn, before it tries to reserve its units.
 #[cfg(feature = "tower")]
 pub(crate) const GUARD_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
@@ -159,8 +159,12 @@ pub(crate) const BACKGROUND_REFUND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a caller that waits for a background release looks for an open circuit breaker.
 pub(crate) const RELEASE_OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Default deadline of a check that a fallback can decide.
-pub(crate) const DEFAULT_DEADLINE: Duration = Duration::from_millis(50);
+/// Default deadline of a check that a fallback can decide. A burst on a busy machine must not outlast it, or the fallback would
+/// let that burst pass.
+pub(crate) const DEFAULT_DEADLINE: Duration = Duration::from_secs(1);
+/// A request's first check that takes longer shares its deadline with the second, which gets at least this.
+#[cfg(feature = "tower")]
+pub(crate) const SHARED_WAIT: Duration = Duration::from_millis(100);
 /// Default deadline of a check that fails closed. It outlasts an election, so a longer silence is an outage.
 pub(crate) const FAIL_CLOSED_DEADLINE: Duration = Duration::from_secs(3);
 /// A shard whose responses keep taking longer than this has an outage too, unless the client's deadline is longer.

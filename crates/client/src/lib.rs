@@ -59,7 +59,7 @@
 //!
 //! # If the cluster is unavailable
 //!
-//! A check waits for 50 ms [by default](ClientBuilder::deadline). If the cluster has not responded by then, the
+//! A check waits for 1 s, or 3 s if it fails closed, [by default](ClientBuilder::deadline). If the cluster has not responded by then, the
 //! policy's [`on_unavailable`](PolicyDef::on_unavailable) setting decides the outcome. You can override it [per
 //! client](ClientBuilder::on_unavailable) or [per check](Check::on_unavailable).
 //!

@@ -1,6 +1,6 @@
 //! Measures request latency behind `RateLimitLayer` during outages, and the time to recover: `just outage`.
 //!
-//! Runs the scenario of `quorate_tests::load::outage` on local processes, with the client's default deadline of 50 ms.
+//! Runs the scenario of `quorate_tests::load::outage` on local processes, with a deadline of 50 ms.
 //! Latency is measured from the creation of a request to the response of a no-op service behind the layer.
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its report")]

@@ -48,7 +48,7 @@ class BaseClient:
             endpoints: Nodes as "host:port,host:port". With "https://", the system's CAs are trusted. The default is
                 QUORATE_ENDPOINTS, or "127.0.0.1:7600".
             timeout: How long a check waits for its decision before `on_unavailable` applies. By default, a check that
-                fails closed waits 3 seconds, which outlasts an election, and any other 50 ms.
+                fails closed waits 3 seconds, which outlasts an election, and any other 1 second.
             connect_timeout: How much longer the first calls of a process wait for the first connection.
             on_unavailable: The outcome in an outage, by policy. It replaces the policies' own settings.
             fail_open_until_connected: The policies that fail open on a machine that has never reached the cluster.

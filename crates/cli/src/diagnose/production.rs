@@ -14,7 +14,7 @@ use crate::views::health::{HealthView, NO_FAULT_TOLERANCE, Problem};
 /// The greatest age of the last backup. It suits a daily schedule, like the alert.
 const BACKUP_AGE_US: i64 = 26 * 3_600 * 1_000_000;
 /// The clients' default deadline, which counts until the nodes have seen another.
-const DEFAULT_DEADLINE: Duration = Duration::from_millis(50);
+const DEFAULT_DEADLINE: Duration = Duration::from_secs(1);
 /// The advice that describes a choice of the operator, passes by itself, or is about one caller.
 const HARMLESS: [&str; 5] = ["distant", "probation", "probe_skipped", CALLER_ERROR, CALLER_REFUSED];
 
@@ -125,7 +125,7 @@ mod tests {
     fn problems(nodes: u64, change: impl Fn(&mut v1::NodeStatus)) -> String {
         let mut cluster = status(nodes, &[&Vec::from_iter(1..=nodes)]);
         for node in &mut cluster.nodes {
-            (node.zone, node.last_backup_us, node.sync_us) = (format!("z{}", node.id), NOW_US - BACKUP_AGE_US, 25_000);
+            (node.zone, node.last_backup_us, node.sync_us) = (format!("z{}", node.id), NOW_US - BACKUP_AGE_US, 500_000);
             let mode = v1::security_status::Mode::Required.into();
             let expiry = 365 * 86_400;
             node.security =
@@ -158,7 +158,7 @@ mod tests {
         assert_eq!(problems(3, |node| node.last_backup_us = 0), "backup_missing");
         assert_eq!(problems(3, |node| node.last_backup_us -= 1), "backup_old");
         assert_eq!(problems(3, |node| node.sync_us += 1), "disk_too_slow");
-        assert_eq!(problems(3, |node| (node.sync_us, node.deadline_us) = (60_000, 1_000_000)), "");
+        assert_eq!(problems(3, |node| (node.sync_us, node.deadline_us) = (600_000, 3_000_000)), "");
         assert_eq!(problems(3, |node| node.deadline_us = 20_000), "disk_too_slow");
     }
 

@@ -1,7 +1,7 @@
 //! The time that each kind of call may take.
 //!
 //! A check that fails closed can only be refused if it gives up, so by default it waits out an election. One that a fallback
-//! can decide waits briefly.
+//! can decide waits out a burst.
 
 use std::time::Duration;
 

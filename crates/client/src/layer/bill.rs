@@ -1,6 +1,7 @@
 //! Refunds a request that has reached the service, if it ends in a way that is not billed.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use bytes::Bytes;
@@ -50,6 +51,7 @@ impl Bill {
         }
         let request = Arc::new(Charged { rules: Arc::clone(rules), decided: decided.clone() });
         if decided.is_billed() {
+            rules.has_billed.store(true, Ordering::Relaxed);
             rules.client.dispatcher.unfinished.add(Arc::<Charged>::downgrade(&request));
         }
         Some(Box::new(Bill { request, is_awaited: true }))

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -103,6 +104,8 @@ pub(super) struct Rules {
     pub(super) on_missing_key: Option<Arc<OnMissingKey>>,
     pub(super) wait_turn: bool,
     pub(super) terms: Terms,
+    /// Whether a request has had a billed limit, which only `choose_policy` may name.
+    pub(super) has_billed: Arc<AtomicBool>,
     /// Limits how often requests without a key are logged.
     missing_key_log: Arc<LogSampler>,
     /// Limits how often requests without a decision are logged.
@@ -161,6 +164,7 @@ impl Rules {
             on_missing_key: None,
             wait_turn: true,
             terms: Terms::default(),
+            has_billed: Arc::default(),
             missing_key_log: Arc::default(),
             no_decision_log: Arc::default(),
         }
@@ -178,7 +182,8 @@ impl Rules {
     }
 
     pub(super) fn has_billed_limit(&self) -> bool {
-        self.all().any(|rule| self.client.dispatcher.has_property(&rule.policy, Property::Billed))
+        self.has_billed.load(Ordering::Relaxed)
+            || self.all().any(|rule| self.client.dispatcher.has_property(&rule.policy, Property::Billed))
     }
 
     /// Returns each rule with the name of its policy, which is `first` for the first rule.

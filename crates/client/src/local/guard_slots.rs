@@ -1,10 +1,10 @@
 //! [`GuardSlots`]: what one client knows about the callers of its limiters before authentication.
 //!
-//! A caller's limits select a slot by their hash. Nothing is evicted, and no caller can clear another's state, so memory is
+//! A caller's limits select a slot by their hash, and so do a later limiter's policies. Nothing is evicted, and no caller can clear another's state, so memory is
 //! bounded and a collision only makes a request wait, or ask the cluster first.
 
 use std::hash::{BuildHasher as _, Hash as _, Hasher as _, RandomState};
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -28,9 +28,10 @@ pub(crate) struct Slot {
     marks: AtomicU32,
     /// The time until which every request must ask the cluster first, in milliseconds since the table was created.
     low_until_ms: AtomicU64,
-    /// The number of later limiters that granted a request before another denied it, and the time until which that counts.
-    depth: AtomicU32,
-    depth_until_ms: AtomicU64,
+    /// Until this time, the caller counts as one whose request a later limiter has granted, and a further one denied.
+    denied_until_ms: AtomicU64,
+    /// For the slot of a later limiter: whether a request that it had granted has met a further one.
+    is_followed: AtomicBool,
     changed: Notify,
 }
 
@@ -56,8 +57,7 @@ impl GuardSlots {
     }
 
     pub(crate) fn is_low(&self, index: usize) -> bool {
-        let until = self.slots[index].low_until_ms.load(Ordering::SeqCst);
-        until > 0 && self.millis_after(Duration::ZERO) < until
+        self.is_ahead(&self.slots[index].low_until_ms)
     }
 
     /// Makes the slot's requests ask the cluster first until its limit has recovered, which takes `recovery`.
@@ -68,17 +68,19 @@ impl GuardSlots {
         self.slots[index].changed.notify_waiters();
     }
 
-    /// Returns the number of later limiters that should leave the slot's tickets to a further one.
-    pub(crate) fn depth(&self, index: usize) -> u32 {
-        let until = self.slots[index].depth_until_ms.load(Ordering::Relaxed);
-        let is_recent = until > 0 && self.millis_after(Duration::ZERO) < until;
-        if is_recent { self.slots[index].depth.load(Ordering::Relaxed) } else { 0 }
+    /// Returns whether a further limiter could deny many of the slot's requests: they come in a burst, or it has just denied one.
+    pub(crate) fn is_at_risk(&self, index: usize) -> bool {
+        self.slots[index].deferred.load(Ordering::SeqCst) > 1 || self.is_ahead(&self.slots[index].denied_until_ms)
     }
 
-    /// Records that a limiter has denied a request after `passes` others had granted it.
-    pub(crate) fn mark_depth(&self, index: usize, passes: u32) {
-        self.slots[index].depth.store(passes.max(self.depth(index)), Ordering::Relaxed);
-        self.slots[index].depth_until_ms.store(self.millis_after(caps::GUARD_DEPTH_TIMEOUT), Ordering::Relaxed);
+    /// Records that a limiter has denied a request which another had granted.
+    pub(crate) fn mark_denied(&self, index: usize) {
+        self.slots[index].denied_until_ms.store(self.millis_after(caps::GUARD_DENIAL_TIMEOUT), Ordering::SeqCst);
+    }
+
+    fn is_ahead(&self, time_ms: &AtomicU64) -> bool {
+        let time_ms = time_ms.load(Ordering::SeqCst);
+        time_ms > 0 && self.millis_after(Duration::ZERO) < time_ms
     }
 
     fn millis_after(&self, wait: Duration) -> u64 {
@@ -106,6 +108,14 @@ impl Slot {
         debug_assert!(before > 0, "each deferred request ends once");
         self.ended.fetch_add(1, Ordering::Relaxed);
         self.changed.notify_one();
+    }
+
+    pub(crate) fn is_followed(&self) -> bool {
+        self.is_followed.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn mark_followed(&self) {
+        self.is_followed.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn ended(&self) -> u32 {

@@ -294,3 +294,19 @@ async fn flood_that_a_second_later_limiter_denies_takes_no_refill() {
     }
     assert!(cluster.remaining("refilling", "everyone") >= Some(90), "{:?}", cluster.remaining("refilling", "everyone"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn first_burst_that_a_second_later_limiter_denies_charges_its_address_for_one_request_at_most() {
+    let cluster = start();
+    cluster.set_slow(AUTHENTICATION);
+    let client = cluster.connect().await.unwrap();
+    let by_address = |request: &Parts| Some(request.headers["address"].to_str().unwrap().to_owned());
+    let layer = |policy: &str| RateLimitLayer::new(client.clone(), policy).key(by_address);
+    let handler = service_fn(async |_: Request<()>| Ok::<_, Infallible>(Response::new(())));
+    let service = layer("refilling").if_unchecked().layer(layer("user").layer(layer("spent").layer(handler)));
+    let send = |address| service.clone().oneshot(Request::get("/").header("address", address).body(()).unwrap());
+    assert_eq!(send("elsewhere").await.unwrap().status(), 429);
+    let responses = join_all((0..40).map(|_| send("office"))).await;
+    assert!(responses.iter().all(|response| response.as_ref().unwrap().status() == 429));
+    assert!(cluster.remaining("refilling", "office") >= Some(99), "{:?}", cluster.remaining("refilling", "office"));
+}

@@ -80,7 +80,8 @@ impl Cluster {
             ));
         }
         let mut admin = Admin::new([&self.endpoints]).map_err(|why| Error::setting("QUORATE_ENDPOINTS", why))?;
-        let mut builder = Client::builder().endpoints([&self.endpoints]).gateway_deadline(self.deadline);
+        let mut builder =
+            self.deadline.into_iter().fold(Client::builder(), ClientBuilder::deadline).endpoints([&self.endpoints]);
         if let Some(tls) = tls {
             (builder, admin) = (builder.tls(tls.clone()), admin.tls(tls));
         }

@@ -43,8 +43,8 @@ impl Remote {
         let builder = Client::builder()
             .endpoints(&options.endpoints)
             .allow_plaintext_token(options.allow_plaintext_token)
-            .without_policy_file()
-            .gateway_deadline(options.deadline);
+            .without_policy_file();
+        let builder = options.deadline.into_iter().fold(builder, ClientBuilder::deadline);
         let builder = options.trust.clone().into_iter().fold(builder, ClientBuilder::tls);
         let has_tls = options.trust.is_some() || options.endpoints.iter().any(|list| address::is_https(list));
         let admin = Admin::new(&options.endpoints)?.allow_plaintext_token(options.allow_plaintext_token);

@@ -14,7 +14,7 @@ pub(crate) const FRAME_TIMEOUT: Micros = Micros(30_000_000);
 /// Number of recent seconds for which a node remembers whether it has met its callers' deadlines.
 pub(crate) const DEADLINE_WINDOW_SECONDS: i64 = 30;
 /// The deadline that a node assumes for clients of which it has seen only probes: their default.
-pub(crate) const ASSUMED_DEADLINE: Duration = Duration::from_millis(50);
+pub(crate) const ASSUMED_DEADLINE: Duration = Duration::from_secs(1);
 /// A second is bad if at least this percentage of its commands miss their deadlines.
 pub(crate) const MISSED_DEADLINES_PERCENT: u64 = 10;
 /// A node reports missed deadlines after this many bad seconds in the window, until this many good ones in a row.

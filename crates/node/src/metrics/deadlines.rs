@@ -143,7 +143,7 @@ mod tests {
         let latency = Duration::from_millis(2);
         let probe = Outcome { commands: 1, deadline: None, latency: Some(latency) };
         assert_eq!(after(probe, &[vec![0], vec![100; 99]].concat(), 0), Some(Misses { deadline: DEADLINE, latency }));
-        assert_eq!(after(probe, &[100; 5], 0), Some(Misses { deadline: caps::ASSUMED_DEADLINE, latency }));
+        assert_eq!(after(probe, &[100; 5], 0), Some(Misses { deadline: Duration::from_secs(1), latency }));
     }
 
     #[test]

@@ -9,14 +9,13 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
 use http::{Request, Response};
 use quorate_http::unserved::{NotServed, Reason, Unserved};
-use quorate_proto::trailers;
+use quorate_proto::{timeout, trailers};
 use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
 use crate::caps;
 use crate::metrics::reason_of_status;
-use quorate_proto::timeout;
 
 /// What the answer to a call says about the service that callers get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until};
 
 /// The policy that the clients check.
 pub(super) const POLICY: &str = "requests";
-/// The client's default deadline. A check that is decided later than this after it was due is late.
+/// The clients' deadline. A check that is decided later than this after it was due is late.
 const DEADLINE: Duration = Duration::from_millis(50);
 
 /// The time at which each finished check was due, and whether it was timely.
@@ -57,7 +57,7 @@ fn locked(checks: &Mutex<Checks>) -> MutexGuard<'_, Checks> {
 async fn run_client(endpoints: Vec<String>, number: u32, first: Instant, every: Duration, checks: Arc<Mutex<Checks>>) {
     sleep_until(first).await;
     let client = loop {
-        if let Ok(client) = Client::builder().endpoints(endpoints.clone()).connect().await {
+        if let Ok(client) = Client::builder().endpoints(endpoints.clone()).deadline(DEADLINE).connect().await {
             break client;
         }
     };

@@ -26,6 +26,7 @@ use self::ticket::Due;
 pub use self::ticket::Ticket;
 use crate::calls::check::Check;
 use crate::calls::permit::Permit;
+use crate::caps;
 use crate::client::Client;
 use crate::dispatch::auto_refund::RefundGuard;
 use crate::dispatch::permits::{HeldPermits, Stopwatch};
@@ -204,12 +205,12 @@ impl Checks<'_> {
         }
         let guard = RefundGuard::new(dispatcher, Charge::from_decision(&rate));
         // If the first check has waited out an election, the second gets only the rest of that time.
-        let has_waited = self.terms.deadline.is_none() && started.elapsed() > 2 * dispatcher.deadline;
+        let has_waited = self.terms.deadline.is_none() && started.elapsed() > caps::SHARED_WAIT;
         let shares_wait = has_waited && !dispatcher.may_allow(&second, self.options());
         let mut check = self.check(second, id);
         if shares_wait {
             let left = dispatcher.fail_closed_deadline.saturating_sub(started.elapsed());
-            check = check.deadline(left.max(dispatcher.deadline));
+            check = check.deadline(left.max(caps::SHARED_WAIT));
         }
         let result = check.await;
         if result.as_ref().is_ok_and(|decision| decision.allowed) {

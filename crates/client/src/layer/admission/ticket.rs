@@ -8,8 +8,8 @@
 //!  prepaid or passed ─── a later limiter refuses the request ─► refunded
 //! ```
 //!
-//! A refund to a token bucket loses the refill since the charge. So once a second later limiter has denied a caller's request, the
-//! first leaves that caller's tickets deferred.
+//! A refund to a token bucket loses the refill since the charge. So a limiter that another is known to follow leaves a caller's
+//! tickets deferred during a burst, and after the other has denied one of its requests.
 //!
 //! Invariant: every ticket is charged unless it is waived or refused.
 
@@ -46,7 +46,8 @@ impl Ticket {
             index,
             payment,
             is_counted,
-            passes: 0,
+            limiter: None,
+            has_passed: false,
             joins: false,
         };
         Ticket(Arc::new(Mutex::new(Some(Due(Some(entry))))))
@@ -79,15 +80,19 @@ impl Ticket {
                 && (!entry.terms.shadow || entry.limits.iter().all(is_named))
         })?;
         let entry = due.0.as_mut()?;
+        let slots = slots_of(client);
+        let limiter = slots.index_of(limits.iter().map(|limit| (limit.policy, "")));
+        if let Some(earlier) = entry.limiter.replace(limiter) {
+            slots.get(earlier).mark_followed();
+        }
+        let is_followed = slots.get(limiter).is_followed();
         entry.joins = match entry.payment {
-            Payment::Deferred => {
-                entry.passes >= slots_of(client).depth(entry.index) || entry.limits.iter().any(is_named)
-            }
+            Payment::Deferred => !(is_followed && slots.is_at_risk(entry.index)) || entry.limits.iter().any(is_named),
             Payment::Prepaid(_) => true,
             Payment::Passed(_) => false,
         };
-        if entry.joins {
-            // That check is exact, so the request needs no margin.
+        if entry.joins && !is_followed {
+            // That check is exact, so the request needs no margin. Before a further limiter, its place shows others the burst.
             entry.leave_slot();
         }
         Some(due)
@@ -98,13 +103,14 @@ impl Ticket {
         let mut entry = due.disarm();
         if let Some(decision) = decision {
             learn(slots_of(&entry.client), entry.index, decision, |name| entry.has(name));
-            if !decision.allowed && entry.passes > 0 {
-                slots_of(&entry.client).mark_depth(entry.index, entry.passes);
+            if !decision.allowed && entry.has_passed {
+                slots_of(&entry.client).mark_denied(entry.index);
             }
         }
         let Some(grant) = decision.filter(|decision| decision.allowed) else { return Box::pin(entry.refund()).await };
-        entry.passes += 1;
+        entry.has_passed = true;
         if entry.joins {
+            entry.leave_slot();
             entry.payment = Payment::Passed(match &mut entry.payment {
                 Payment::Deferred => {
                     let own = grant.limits.iter().filter(|limit| entry.has((&limit.policy, &limit.key)));
@@ -177,8 +183,10 @@ struct Entry {
     payment: Payment,
     /// Whether the request is among the deferred ones of its slot.
     is_counted: bool,
-    /// The number of later limiters that have granted the request.
-    passes: u32,
+    /// The slot of the later limiter that has had the ticket last.
+    limiter: Option<usize>,
+    /// Whether a later limiter has granted the request.
+    has_passed: bool,
     /// Whether the check of the limiter that has the ticket counts its limits.
     joins: bool,
 }
