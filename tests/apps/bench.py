@@ -1,7 +1,7 @@
 """Measures whole requests through the recipe's applications, beside the usual Redis limiter of each and a Lua script.
 
-The policies are the recipe's, but the global limit is raised, and the deadlines are long. So no request should be denied
-or decided by a fallback, and the benchmark fails if one is. It never fails for being slow.
+The policies are the recipe's, but the global limit is raised. So no request should be denied or decided by a fallback, and
+the benchmark fails if one is. Express calls the nodes' own HTTP ports.
 """
 
 import argparse
@@ -19,11 +19,11 @@ from statistics import median
 from alerts import total
 from application import warnings_of
 from callers import send
-from frameworks import APPLICATIONS, Edit
+from frameworks import Edit
 from load import CONNECTIONS, USERS, Load
 from peers import EDITS, LIBRARY, LUA, NONE, QUORATE, SCRIPT, script_arguments
 from processes import HOST, Process, binary, free_port, until
-from sites import LONG_DEADLINE_SECONDS, Site, policy_file
+from sites import Site, policy_file
 
 # axum has no usual limiter on Redis.
 LIMITERS = {
@@ -80,6 +80,13 @@ class Contender:
             return ""
         return f"{median(one[name] / other[name] for one, other in zip(self.rounds, peer.rounds)):.2f}"
 
+    def added_latency(self, peer: "Contender | None", none: "Contender") -> str:
+        """Returns the latency beyond that without a limiter, as a ratio to `peer`."""
+        if peer is None or peer is self or none is self:
+            return ""
+        own, other, base = (median(one["latency"] for one in each.rounds) for each in (self, peer, none))
+        return f"{(own - base) / (other - base):.2f}"
+
 
 class Bench:
     def __init__(self, site: Site) -> None:
@@ -97,14 +104,12 @@ class Bench:
 
     def start(self, framework: str, limiter: str) -> Contender:
         cluster, port = self.site.cluster, free_port()
-        edits = [*APPLICATIONS[framework].deadline(LONG_DEADLINE_SECONDS)]
-        edits += filter(None, [MORE_USERS.get(framework), EDITS.get((framework, limiter))])
+        edits = filter(None, [MORE_USERS.get(framework), EDITS.get((framework, limiter))])
         directory = self.site.copy(framework, *edits)
         variables = self.site.variables(directory) | {
             "PORT": str(port),
             "TRUSTED_PROXIES": HOST,
             "NODE_ENV": "production",
-            "QUORATE_DEADLINE_MS": str(LONG_DEADLINE_SECONDS * 1000),
             "REDIS_PORT": str(self.redis_port),
             "SCRIPT": SCRIPT if limiter == LUA else "",
             "SCRIPT_ARGUMENTS": script_arguments(POLICY_FILE),
@@ -122,7 +127,7 @@ class Bench:
             return send(port, "GET", "/health").status == 200
 
         until(f"{framework} serves", serves)
-        servers = {NONE: [], QUORATE: cluster.nodes + cluster.gateways}.get(limiter, [self.redis])
+        servers = {NONE: [], QUORATE: cluster.nodes}.get(limiter, [self.redis])
         return Contender(process, port, servers)
 
     def counts(self, *names: str, **labels: str) -> list[float]:
@@ -156,8 +161,7 @@ class Bench:
         share = self.share_from_memory(quorate)
         decided = self.counts("quorate_decisions_total", policy="per-user")[0] - decided_before
         assert decided >= quorate.requests, f"the cluster has decided only {decided} of {quorate.requests} requests"
-        for process in [quorate.process, *self.site.cluster.gateways]:
-            assert not warnings_of(process), f"{process.command} has warned:\n{process.log()}"
+        assert not warnings_of(quorate.process), f"{framework} has warned:\n{quorate.process.log()}"
         for contender in contenders.values():
             contender.process.kill()
         report(framework, contenders)
@@ -167,10 +171,10 @@ class Bench:
 def report(framework: str, contenders: dict[str, Contender]) -> None:
     peers = [contenders.get(LIBRARY), contenders[LUA]]
     rate = ["requests/s", "/ library", "/ Lua", "app's CPU µs", "servers' CPU µs"]
-    rows = [[framework, *rate, "one caller µs", "/ library", "/ Lua"]]
+    rows = [[framework, *rate, "one caller µs", "added / library", "/ Lua"]]
     for limiter, one in contenders.items():
         rate = [one.figure("rate"), *(one.ratio("rate", peer) for peer in peers)]
-        latency = [one.figure("latency"), *(one.ratio("latency", peer) for peer in peers)]
+        latency = [one.figure("latency"), *(one.added_latency(peer, contenders[NONE]) for peer in peers)]
         rows.append([limiter, *rate, one.figure("app"), one.figure("servers"), *latency])
     widths = [max(map(len, column)) for column in zip(*rows)]
     print()
@@ -192,7 +196,9 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-bench-")))
-        bench = Bench(Site(directory, stack, []).open(POLICY_FILE, LONG_DEADLINE_SECONDS))
+        site = Site(directory, stack, [])
+        site.calls_nodes = True
+        bench = Bench(site.open(POLICY_FILE, None, gateways=0))
         print(f"Medians of {options.rounds} rounds, with {CONNECTIONS} connections, and then with one caller.")
         for framework in options.framework or LIMITERS:
             bench.run(framework, options.rounds)

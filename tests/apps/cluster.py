@@ -1,7 +1,8 @@
-"""A real cluster of three nodes and three shards, with a gateway beside each node."""
+"""A real cluster of three nodes with HTTP ports, and its gateways."""
 
 import contextlib
 import json
+import os
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -9,21 +10,30 @@ from typing import Any
 from callers import send
 from processes import HOST, Process, binary, free_port, until
 
+# The number of shards, unless a test names its own. The default is that of a new cluster.
+SHARDS = int(os.environ.get("APPS_SHARDS", "0")) or None
+
 
 class Cluster:
-    def __init__(self, directory: Path, stack: contextlib.ExitStack) -> None:
+    def __init__(self, directory: Path, stack: contextlib.ExitStack, shards: int | None = SHARDS) -> None:
         self.directory, self.stack = directory, stack
         self.addresses = [f"{HOST}:{free_port()}" for _ in range(3)]
         self.endpoints = ",".join(self.addresses)
         self.node_metrics_ports = [free_port() for _ in self.addresses]
+        self.node_http_ports = [free_port() for _ in self.addresses]
         self.nodes: list[Process] = []
-        for number, (address, port) in enumerate(zip(self.addresses, self.node_metrics_ports)):
-            listeners = {"QUORATE_LISTEN": address, "QUORATE_METRICS_LISTEN": f"{HOST}:{port}"}
+        for number, address in enumerate(self.addresses):
+            listeners = {
+                "QUORATE_LISTEN": address,
+                "QUORATE_METRICS_LISTEN": f"{HOST}:{self.node_metrics_ports[number]}",
+                "QUORATE_HTTP": f"{HOST}:{self.node_http_ports[number]}",
+            }
             self.nodes.append(self._spawn(f"node-{number}", "quorated", {"QUORATE_DATA_DIR": "data", **listeners}))
         self.gateways: list[Process] = []
         self.http_ports: list[int] = []
         self.metrics_ports: list[int] = []
-        until("the cluster forms", lambda: self.succeeds("cluster", "init", "--nodes", self.endpoints, "--shards", "3"))
+        layout = ["--nodes", self.endpoints, *([f"--shards={shards}"] if shards else [])]
+        until("the cluster forms", lambda: self.succeeds("cluster", "init", *layout))
 
     def _spawn(self, name: str, program: str, variables: dict[str, str]) -> Process:
         process = Process(self.directory / name, [binary(program)], variables)

@@ -13,7 +13,7 @@ from typing import TypeVar
 import tomli
 from application import NGINX_POLICIES, Application, BehindNginx
 from callers import ORIGIN, PROXY, at_once, new_address, send
-from cluster import Cluster
+from cluster import SHARDS, Cluster
 from frameworks import APPLICATIONS, EXAMPLES, Edit
 from processes import HOST, ROOT, Process, free_port, substitute, until
 
@@ -65,11 +65,13 @@ class Site:
         self.directory, self.stack, self.frameworks = directory, stack, frameworks
         self.apps: dict[str, Application] = {}
         self.deadline_seconds: float | None = None
+        # Whether HTTP clients call the nodes' own ports, in place of the gateways.
+        self.calls_nodes = False
 
-    def open(self, policies: str, deadline_seconds: float | None, gateways: int = 1) -> "Site":
+    def open(self, policies: str, deadline_seconds: float | None, gateways: int = 1, shards: int | None = SHARDS) -> "Site":
         """Starts the cluster, and each framework's application. Without a deadline, each keeps its default."""
         self.deadline_seconds = deadline_seconds
-        self.cluster = Cluster(self.directory, self.stack)
+        self.cluster = Cluster(self.directory, self.stack, shards)
         self.cluster.apply(policies)
         for _ in range(gateways):
             self.cluster.start_gateway(deadline_seconds, with_options("rules.toml"))
@@ -110,9 +112,10 @@ class Site:
 
     def variables(self, directory: Path) -> dict[str, str]:
         (directory / "counters").mkdir()
+        ports = self.cluster.node_http_ports if self.calls_nodes else self.cluster.http_ports
         return {
             "QUORATE_ENDPOINTS": self.cluster.endpoints,
-            "QUORATE_URL": ",".join(f"http://{HOST}:{port}" for port in self.cluster.http_ports),
+            "QUORATE_URL": ",".join(f"http://{HOST}:{port}" for port in ports),
             "TRUSTED_PROXIES": PROXY,
             # All applications are on one machine.
             "XDG_CACHE_HOME": str(self.directory / "cache"),

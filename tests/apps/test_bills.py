@@ -56,7 +56,7 @@ def shops(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     directory = tmp_path_factory.mktemp("bills")
     frameworks = [name for name in selected(request.config) if name in BILLING]
     with contextlib.ExitStack() as stack:
-        cluster = Cluster(directory, stack)
+        cluster = Cluster(directory, stack, shards=3)
         with_credits = {"record_usage = true\n": "record_usage = true\ncredits = true\n"}
         cluster.apply(substitute((PAID / "policies.toml").read_text(), with_credits) + PLANS)
         cluster.start_gateway(LONG_DEADLINE_SECONDS)

@@ -16,7 +16,7 @@ BURST, GATHER_SECONDS = 30, 0.2
 @pytest.fixture(scope="module")
 def site(empty_site: Site) -> Site:
     policies = policy_file(EXACT, CLOSED, {"per-address": {"block_for": "24h"}})
-    return empty_site.open(policies, LONG_DEADLINE_SECONDS, gateways=3)
+    return empty_site.open(policies, LONG_DEADLINE_SECONDS, gateways=3, shards=3)
 
 
 def test_one_users_burst_does_not_block_the_address(site: Site, app: Application) -> None:

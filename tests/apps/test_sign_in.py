@@ -25,7 +25,7 @@ LIMIT, WINDOW_MS, LOCKOUT_MS = 5, 900_000, 3_600_000
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with contextlib.ExitStack() as stack:
-        cluster = Cluster(tmp_path_factory.mktemp("sign-in"), stack)
+        cluster = Cluster(tmp_path_factory.mktemp("sign-in"), stack, shards=3)
         cluster.apply(POLICIES)
         cluster.start_gateway(deadline_seconds=20)
         yield cluster

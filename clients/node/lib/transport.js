@@ -18,6 +18,7 @@ const { headerMerger } = require("./http/merged-headers.js");
 const { canBypassFetch } = require("./http/runtime.js");
 const { InFlight } = require("./in-flight.js");
 const { KnownPolicies } = require("./known-policies.js");
+const { LEADER_HEADER, LeaderSearch } = require("./leader.js");
 const { flag } = require("./options.js");
 const { Semaphore } = require("./semaphore.js");
 const { Stalls } = require("./stalls.js");
@@ -107,6 +108,7 @@ class Transport {
   #mergeHeaders = headerMerger();
   /** The index of the gateway in use. */
   #current = 0;
+  #leaderSearch;
   #inFlight;
   /** The requests that outlive their calls have their own bound, so that a hung gateway cannot keep calls from the next one. */
   #lateConnections;
@@ -130,6 +132,7 @@ class Transport {
     this.#mayBatch = flag({ batch }, "batch", true);
     this.#usesNodeHttp = flag({ nodeHttp }, "nodeHttp", false);
     if (this.#urls.length === 0) throw new TypeError("the list of gateways is empty");
+    this.#leaderSearch = new LeaderSearch(this.#urls.length, (index) => (this.#current = index));
     this.policies = new KnownPolicies(this.#urls);
   }
 
@@ -285,6 +288,9 @@ class Transport {
       if (!(result instanceof QuorateError)) {
         identity?.recordAnswer(result);
         this.#learn(call, result);
+        if (call.route === "check" && this.#leaderSearch.isDue(result.headers[LEADER_HEADER])) {
+          this.#leaderSearch.start(index, (other) => this.#askForLeader(other, call, common));
+        }
         if (result.body.degraded === true) {
           this.breaker.recordGatewayAnswer(limitsOf(call));
         } else {
@@ -327,6 +333,20 @@ class Transport {
   #learn({ body }, { headers }) {
     const header = headers["quorate-policies"];
     if (typeof header === "string") this.policies.learn(body.limits ?? [body], header);
+  }
+
+  /**
+   * @param {number} index
+   * @param {Call} check It names the limits to peek at.
+   * @param {Record<string, string>} headers
+   * @returns {Promise<string | undefined>} It never rejects.
+   */
+  async #askForLeader(index, check, headers) {
+    const [timeoutMs, body] = [SILENT_URL_TIMEOUT_MS, JSON.stringify({ limits: limitsOf(check) })];
+    const stop = this.#deadlines.acquire(timeoutMs, timeoutMs, false);
+    const result = await this.#post(index, { call: { route: "peek", isReadOnly: true }, url: `${this.#urls[index]}peek`, headers, body, timeoutMs, stop });
+    this.#deadlines.release(stop);
+    return result instanceof QuorateError ? undefined : result.headers[LEADER_HEADER];
   }
 
   /**

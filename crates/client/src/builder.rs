@@ -27,7 +27,7 @@ use crate::telemetry::observe;
 use crate::transport::grpc::{Grpc, STILL_RESOLVING};
 use crate::transport::pool::Pool;
 use crate::transport::token::Token;
-use crate::transport::wire::Wire;
+use crate::transport::wire::{LocalNode, Wire};
 
 /// Configures and connects a [`Client`]. Created by [`Client::builder`].
 ///
@@ -157,6 +157,13 @@ impl ClientBuilder {
     /// them.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadlines = Deadlines { with_fallback: deadline, fail_closed: deadline };
+        self
+    }
+
+    /// Passes the frames for `node` to it directly.
+    #[doc(hidden)]
+    pub fn local_node(mut self, node: Arc<dyn LocalNode>) -> Self {
+        self.grpc.local_node = Some(node);
         self
     }
 

@@ -1,10 +1,11 @@
 //! The HTTP API inside `quorated`.
 //!
-//! It reaches the cluster over the network like a gateway, with the callers' tokens and none of the node's rights. It
-//! has a thread of its own, so that a flood of requests cannot delay Raft's heartbeats.
+//! It calls the cluster like a gateway, with the callers' tokens and none of the node's rights. Checks that its own node
+//! decides need no connection. It has a thread of its own, so that a flood of requests cannot delay Raft's heartbeats.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 
 use quorate_core::text::word::parse_bool;
 use quorate_tls::Tls;
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::api::{self, Api, Options, RemoteCallers, SetupError};
+use crate::api::{self, Api, Host, Options, RemoteCallers, SetupError};
 use crate::caps;
 use crate::server::{Acceptor, Index, IsReady, Listener, PROBE_PATHS, Server, probes};
 
@@ -85,6 +86,7 @@ impl Embedded {
         is_insecure: bool,
         max_connections: usize,
         is_ready: IsReady,
+        host: Option<Arc<dyn Host>>,
     ) -> Result<Embedded, StartError> {
         let mut address = listener.local_addr()?;
         if address.ip().is_unspecified() {
@@ -98,7 +100,7 @@ impl Embedded {
         let _entered = handle.enter();
         let listener = Listener::Tcp(TcpListener::from_std(listener.into_std()?)?);
 
-        let mut options = Options::new(endpoints);
+        let mut options = Options { host, ..Options::new(endpoints) };
         options.trust = node_tls.as_ref().map(Tls::without_identity).transpose()?;
         if is_insecure {
             options.remote_callers = RemoteCallers::All;
@@ -112,12 +114,6 @@ impl Embedded {
         let (stop, stopped) = watch::channel(());
         let task = handle.spawn(server.run_until(listener, stopped));
         Ok(Embedded { url, api, stop, task, _thread: thread })
-    }
-
-    /// Keeps the API from reporting a policy as missing while `is_up_to_date` says that its node may lack it.
-    pub fn with_freshness(self, is_up_to_date: impl Fn() -> bool + Send + Sync + 'static) -> Embedded {
-        self.api.follow_freshness(Box::new(is_up_to_date));
-        self
     }
 
     /// Returns the URL by which this machine reaches the API.

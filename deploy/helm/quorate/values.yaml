@@ -21,7 +21,7 @@ replicaCount: 3
 cluster:
   # The first pods form the cluster, and the others join it. Do not change this after the first install.
   initialMembers: 3
-  # The number of shards to begin with; splits raise it later. 0 means one per initial member, at least 3.
+  # The number of shards to begin with; splits raise it later. 0 means 1, or one per initial member if they are more than the replicas.
   shards: 0
   # The replicas of each shard: 1, 3 or 5. This is fixed too.
   replicas: 3
@@ -75,7 +75,7 @@ node:
   # The text of a settings file: see deploy/node.toml. The chart sets the addresses, the data directory and TLS.
   config: ""
   persistence:
-    # Enough for three shards with a few million keys each.
+    # Enough for several million keys.
     size: 10Gi
     # Choose SSDs. Empty means the default class.
     storageClass: ""

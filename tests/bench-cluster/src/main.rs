@@ -213,7 +213,7 @@ fn run(args: Peers) -> Result<(), String> {
     if chosen.is_empty() {
         return Err("no case of the chosen contenders matches --case or --goals".to_owned());
     }
-    let shards = args.shards.unwrap_or(quorate_node::internals::caps::SHARDS_DEFAULT);
+    let shards = args.shards.unwrap_or(1);
     let mut report = Report::new(args.rounds, args.keys, args.seconds, shards);
     chosen.retain(|(contender, _)| {
         let Some(missing) = contender.missing(&setup) else { return true };

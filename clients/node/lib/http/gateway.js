@@ -8,6 +8,7 @@
 /** @import { Context } from "./runtime.js" */
 
 const { QuorateError } = require("../error.js");
+const { LEADER_HEADER } = require("../leader.js");
 const { PROXY_OUTAGES, networkError, noAnswer, parse, read } = require("./answers.js");
 const { Batching } = require("./batching.js");
 const { Endpoint } = require("./endpoint.js");
@@ -172,10 +173,15 @@ class Gateway {
     const unanswered = new Set(calls);
     let status = 0;
     let text = "";
+    /** @type {string | undefined} */
+    let leader;
     const readLine = (/** @type {string} */ line) => {
       const answer = parse(line);
       const pending = calls[answer?.index];
-      if (unanswered.delete(pending)) pending.resolve(read(pending.attempt.url, answer.status, answer.headers ?? {}, answer.body));
+      if (!unanswered.delete(pending)) return;
+      const headers = answer.headers ?? {};
+      if (leader !== undefined && leader !== "self") headers[LEADER_HEADER] = leader;
+      pending.resolve(read(pending.attempt.url, answer.status, headers, answer.body));
     };
     const recordOutcome = (/** @type {boolean} */ isRefused) => {
       if (unanswered.size < calls.length) this.#batching.recordAnswer();
@@ -184,6 +190,7 @@ class Gateway {
     return {
       start: (received, headers) => {
         status = received;
+        leader = headers[LEADER_HEADER];
         this.#batching.recordOffer(headers);
         for (const { attempt } of calls) attempt.call.identity?.recordDelivery();
       },

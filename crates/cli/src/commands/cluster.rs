@@ -56,7 +56,7 @@ pub(crate) struct InitArgs {
     /// Name of the cluster: letters, digits and hyphens
     #[arg(long, value_name = "NAME", default_value = "quorate", value_parser = cluster)]
     name: String,
-    /// Number of shards to begin with [default: one per node, at least 3]
+    /// Number of shards to begin with [default: 1, or one per node if there are more nodes than replicas]
     #[arg(long, value_name = "COUNT", value_parser = whole_in(1..=caps::SHARDS))]
     shards: Option<u32>,
     /// Replicas per shard: 1, 3 or 5, tolerating 0, 1 or 2 failed nodes [default: 3, or one per node until enough nodes

@@ -20,7 +20,7 @@ pub struct NewCluster {
     pub nodes: Vec<String>,
     /// The cluster name: letters, digits and `-`. Defaults to `quorate`.
     pub name: Option<String>,
-    /// The number of shards. Defaults to one per node, and at least 3.
+    /// The number of shards. Defaults to 1, or to one per node if there are more nodes than replicas.
     pub shards: Option<u32>,
     /// The number of replicas per shard: 1, 3 or 5, and at most the number of nodes. Defaults to 3; with fewer than 3
     /// nodes, each shard then has a replica on every node until more nodes join.

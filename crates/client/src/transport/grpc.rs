@@ -1,6 +1,7 @@
 //! The gRPC implementation of [`Wire`], with one connection per node for frames and one for the topology. The
 //! frames move to [a framed connection](super::handover) if the node offers one.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -22,7 +23,7 @@ use super::credentials::{Credentials, Version};
 use super::dial::Dialed;
 use super::framing_support::FramingSupport;
 use super::handover::Upgrade;
-use super::wire::{ChannelStream, FrameStream, Incoming, Refusal, ReportError, Wire, WireError};
+use super::wire::{ChannelStream, FrameStream, Incoming, LocalNode, Refusal, ReportError, Wire, WireError};
 use super::{handover, resolve, rpc, wall};
 use crate::caps;
 
@@ -42,6 +43,7 @@ pub(crate) struct Grpc {
     pub(crate) grpc_only: bool,
     pub(crate) credentials: Credentials,
     pub(crate) framing: FramingSupport,
+    pub(crate) local_node: Option<Arc<dyn LocalNode>>,
 }
 
 impl Grpc {
@@ -81,6 +83,12 @@ impl Grpc {
     async fn open_once(&self, address: &str, cluster: &[u8]) -> Result<(Box<dyn FrameStream>, Version), WireError> {
         self.credentials.refresh().await;
         let version = self.credentials.version();
+        // If the node refuses, gRPC reports the reason.
+        if let Some(node) = &self.local_node
+            && let Some(stream) = node.open(address, self.request_to(cluster, ())?.into_parts().0).await
+        {
+            return Ok((stream, version));
+        }
         if !self.grpc_only && self.framing.take_guess(address) {
             let (metadata, ..) = self.request_to(cluster, ())?.into_parts();
             // If this fails, gRPC reports the reason.

@@ -15,6 +15,7 @@ use quorate_core::Stamp;
 use quorate_proto::v1;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use tonic::metadata::MetadataMap;
 
 pub use super::dial::Connector;
 pub use super::grpc::error_chain;
@@ -56,7 +57,7 @@ impl WireError {
 
     /// Creates the error for a framed connection that the node has closed. The node starts `reason` like a denial if it
     /// no longer accepts the credentials.
-    pub(super) fn closed(reason: &str) -> Self {
+    pub fn closed(reason: &str) -> Self {
         let denial = reason.strip_prefix(Refusal::Denied.prefix());
         denial.map_or_else(|| WireError::new(reason), |why| WireError::refused(Refusal::Denied, why))
     }
@@ -106,6 +107,13 @@ pub trait FrameStream: Send {
 
     /// Returns the next response, or the reason why the stream has ended.
     fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<Result<v1::FrameAnswer, WireError>>;
+}
+
+/// A node that runs in the client's own process.
+pub trait LocalNode: fmt::Debug + Send + Sync {
+    /// Opens a stream of frames without a connection, as for a call of `Checks/Frames` with `metadata`. Returns `None` if
+    /// `address` is another node's, or if the node refuses the call.
+    fn open(&self, address: &str, metadata: MetadataMap) -> BoxFuture<'static, Option<Box<dyn FrameStream>>>;
 }
 
 /// A [`FrameStream`] whose frames go through a channel to the transport's own task.

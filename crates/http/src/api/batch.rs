@@ -81,10 +81,12 @@ pub(super) async fn serve(executor: Arc<Executor>, request: Request) -> Result<R
         Err(_) => Some(Problem::new(Code::Overloaded, "too many batched calls are in progress; retry shortly")),
     };
     context.refusal = refusal;
+    let mut common = HeaderMap::new();
+    executor.name_leader(&mut common);
     let batch = Batch { executor, context, started };
     let wants_lines = request.headers.get_all(ACCEPT).iter().any(|it| it.to_str().is_ok_and(|it| it.contains(LINES)));
     if !wants_lines {
-        return Ok(respond("application/json", batch.document(calls).await.into()));
+        return Ok((common, respond("application/json", batch.document(calls).await.into())).into_response());
     }
 
     // The calls have a task of their own, so that a caller who stops reading holds no permits.
@@ -100,7 +102,7 @@ pub(super) async fn serve(executor: Arc<Executor>, request: Request) -> Result<R
     let first = receiver.recv().await;
     let chunks = stream::iter(first).chain(stream::poll_fn(move |context| receiver.poll_recv(context)));
     let lines = respond(LINES, Body::from_stream(chunks.map(Ok::<_, Infallible>)));
-    Ok(([UNBUFFERED], lines).into_response())
+    Ok((common, [UNBUFFERED], lines).into_response())
 }
 
 fn respond(media_type: &'static str, body: Body) -> Response {

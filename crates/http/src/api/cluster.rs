@@ -46,6 +46,7 @@ impl Remote {
             .without_policy_file();
         let builder = options.deadline.into_iter().fold(builder, ClientBuilder::deadline);
         let builder = options.trust.clone().into_iter().fold(builder, ClientBuilder::tls);
+        let builder = options.host.clone().into_iter().fold(builder, |builder, host| builder.local_node(host));
         let has_tls = options.trust.is_some() || options.endpoints.iter().any(|list| address::is_https(list));
         let admin = Admin::new(&options.endpoints)?.allow_plaintext_token(options.allow_plaintext_token);
         let admin = options.trust.clone().into_iter().fold(admin, Admin::tls);

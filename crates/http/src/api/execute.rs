@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use quorate_client::layer::Responder;
 use quorate_client::limits::{Action, GivenUp, Limits};
 use quorate_client::{CheckSpec, Decision, Error, ErrorKind, Handle, ResetOutcome};
@@ -17,6 +17,7 @@ use super::billing::BillingCall;
 use super::call::{Call, Check, Kind};
 use super::callers::{Caller, Callers};
 use super::cluster::Cluster;
+use super::host::Host;
 use super::options::Options;
 use super::problem::{Code, Problem};
 use super::remote_callers::RemoteCallers;
@@ -67,8 +68,7 @@ pub(super) struct Executor {
     pub(super) batched_responses: Responses,
     /// Reaches the caches of the process's other clients.
     pub(super) on_stale_denials: OnceLock<ForgetDenials>,
-    /// Returns whether the node that the API runs in has the newest policies.
-    pub(super) is_up_to_date: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    host: Option<Arc<dyn Host>>,
     /// Whether the cluster can tell its callers from others.
     has_tls: bool,
     remote_callers: RemoteCallers,
@@ -89,7 +89,7 @@ impl Executor {
             batched_calls: Arc::new(Semaphore::new(caps::BATCHED_CALLS)),
             batched_responses: Responses::default(),
             on_stale_denials: OnceLock::new(),
-            is_up_to_date: OnceLock::new(),
+            host: options.host.clone(),
             has_tls: options.trust.is_some(),
             remote_callers: options.remote_callers,
             refusal_log: Throttle::default(),
@@ -111,7 +111,13 @@ impl Executor {
     }
 
     fn is_stale(&self) -> bool {
-        self.is_up_to_date.get().is_some_and(|is_up_to_date| !is_up_to_date())
+        self.host.as_ref().is_some_and(|host| !host.is_up_to_date())
+    }
+
+    pub(super) fn name_leader(&self, headers: &mut HeaderMap) {
+        if let Some(leader) = self.host.as_ref().and_then(|host| host.leader()) {
+            leader.add_to(headers);
+        }
     }
 
     /// Returns the response to a call that has failed.

@@ -20,6 +20,7 @@ mod caps;
 mod cluster;
 mod execute;
 mod fields;
+mod host;
 mod json;
 mod options;
 mod policy_header;
@@ -45,6 +46,7 @@ use http::header::CONTENT_TYPE;
 use self::call::Route;
 use self::cluster::Remote;
 use self::execute::Executor;
+pub use self::host::{Host, Leader};
 pub use self::options::{Options, SetupError};
 pub use self::problem::reason_of;
 use self::problem::{Code, Problem};
@@ -91,11 +93,6 @@ impl Api {
         let _ = self.0.on_stale_denials.set(Box::new(forget));
     }
 
-    /// Makes the API answer 503 in place of "does not exist" while `is_up_to_date` returns false.
-    pub(crate) fn follow_freshness(&self, is_up_to_date: Box<dyn Fn() -> bool + Send + Sync>) {
-        let _ = self.0.is_up_to_date.set(is_up_to_date);
-    }
-
     /// Closes the callers' clients, which settles their leases. Call it once the requests in flight have finished.
     pub async fn close(&self) {
         self.0.close().await;
@@ -114,6 +111,7 @@ impl Api {
         if parts.headers.contains_key(batch::DISCOVERY) {
             response.headers_mut().insert(batch::DISCOVERY, caps::BATCH_CALLS.into());
         }
+        self.0.name_leader(response.headers_mut());
         Ok(response.map(Body::from))
     }
 }

@@ -1,10 +1,12 @@
 //! The settings of the HTTP API.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::Tls;
 use quorate_client::layer::Dialect;
 
+use super::host::Host;
 use super::remote_callers::RemoteCallers;
 
 /// The settings of an [`Api`](super::Api). They include no credentials, because callers bring their own.
@@ -17,6 +19,7 @@ pub struct Options {
     pub deadline: Option<Duration>,
     pub dialects: Vec<Dialect>,
     pub remote_callers: RemoteCallers,
+    pub host: Option<Arc<dyn Host>>,
 }
 
 impl Options {
@@ -29,6 +32,7 @@ impl Options {
             deadline: None,
             dialects: vec![Dialect::XRateLimit],
             remote_callers: RemoteCallers::NoneInPlaintext,
+            host: None,
         }
     }
 }

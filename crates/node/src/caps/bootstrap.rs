@@ -4,8 +4,6 @@ use std::time::Duration;
 
 /// Maximum size of a settings file. A file with every setting and generous comments is far smaller.
 pub(crate) const SETTINGS_BYTES: u64 = 1 << 20;
-/// Default number of shards in a new cluster of at most this many nodes. A larger one gets one shard per node.
-pub const SHARDS_DEFAULT: u32 = 3;
 /// Number of shards for which a starting node estimates its memory and open files, before it knows its cluster's.
 pub(crate) const SHARDS_ASSUMED: u32 = 12;
 /// Default number of replicas per shard, once the cluster has that many nodes.

@@ -25,7 +25,7 @@ pub(crate) use quorate_core::caps::{CLUSTER_NAME_BYTES, NODES, REPLICA_COUNTS, R
 
 pub(crate) use self::admin::*;
 pub(crate) use self::auth::*;
-pub use self::bootstrap::*;
+pub(crate) use self::bootstrap::*;
 pub use self::clock::*;
 pub(crate) use self::control::*;
 pub(crate) use self::disk::*;

@@ -19,6 +19,12 @@ pub const CAUGHT_UP_LAG_ENTRIES: u64 = 1_000;
 pub(crate) const MAX_LEADER_LOAD_PERCENT: u64 = 140;
 /// It also splits a shard that has used this percentage of the fixed limit of a budget.
 pub(crate) const SPLIT_USAGE_PERCENT: u64 = 70;
+/// It also splits a shard that holds more than one of this many parts of `memory.state_bytes`. A node that receives a snapshot
+/// holds two copies of the shard, and has this part to spare.
+pub(crate) const SPLIT_MEMORY_PARTS: u64 = 3;
+/// A smaller shard is never split for that reason. Each shard gets some memory beyond `memory.state_bytes`, so the splits of a
+/// tiny node would not end.
+pub(crate) const SPLIT_MIN_BYTES: u64 = 8 << 20;
 /// The number of members must stay the same for this long before it causes a split, because a node that joins may only
 /// be replacing another.
 pub(crate) const SPLIT_SETTLE_DELAY: Duration = Duration::from_secs(15);

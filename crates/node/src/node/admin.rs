@@ -16,6 +16,7 @@ use super::readiness::Stage;
 use super::{Node, bootstrap, upgrade};
 use crate::auth::{Access, Action};
 use crate::caps;
+use crate::control::placement::growth;
 use crate::control::{ControlAnswer, ControlCommand, ControlState};
 use crate::raft::{Leadership, ProposeError};
 use crate::services::admin::{Cluster, Turn, audit};
@@ -42,6 +43,7 @@ impl Node {
             self.advice_on_repair(),
             self.advice_on_shortage(),
             self.advice_on_leader_zone(),
+            self.state().and_then(|state| growth::advice(&state, status, self.settings.threads)),
         ];
         for advice in others.into_iter().flatten() {
             status.advice.push(advice.to_string());

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::clock::lag;
 use crate::control::ControlState;
+use crate::control::placement::pool;
 use crate::disk::Disk;
 use crate::log::RoundMember;
 use crate::metrics::ShardMetrics;
@@ -140,8 +141,8 @@ impl Replica {
         Budget::ALL.map(|budget| shard.inspect().budget(budget))
     }
 
-    /// Returns the replica's status.
-    pub(super) fn status(&self) -> v1::ReplicaStatus {
+    /// Returns the replica's status on a node with a budget of `state_bytes`.
+    pub(super) fn status(&self, state_bytes: u64) -> v1::ReplicaStatus {
         let state = self.state.lock();
         let usage = state.usage();
         let budgets = Budget::ALL.map(|budget| {
@@ -159,7 +160,7 @@ impl Replica {
             bounds_generation: state.inspect().bounds_generation(),
             evicted: usage.evicted,
             dropped_totals: state.inspect().dropped_totals().0,
-            needs_split: needs_split(&state),
+            needs_split: is_near_a_cap(&state) || is_too_large_to_copy(&state, state_bytes),
             overrides: state.inspect().override_count(),
             sessions: usage.sessions,
             policy_version: state.policy_defs().version().0,
@@ -342,12 +343,19 @@ pub(super) fn watch_directives(
 }
 
 /// Returns whether the shard is close to a fixed limit, although the node's memory would allow more.
-fn needs_split(shard: &Shard) -> bool {
+fn is_near_a_cap(shard: &Shard) -> bool {
     Budget::ALL.into_iter().any(|budget| {
         let BudgetStatus { held, bound, .. } = shard.inspect().budget(budget);
         let cap = budget.cap_at(shard.version());
         bound >= cap && held >= cap / 100 * caps::SPLIT_USAGE_PERCENT && shard.inspect().would_gain_from_split(budget)
     })
+}
+
+/// Returns whether a second copy of the shard would not fit beside `state_bytes`, and a split would change that.
+fn is_too_large_to_copy(shard: &Shard, state_bytes: u64) -> bool {
+    let bytes = |budget: &Budget| shard.inspect().budget(*budget).held * pool::unit(*budget);
+    Budget::ALL.iter().map(bytes).sum::<u64>() > (state_bytes / caps::SPLIT_MEMORY_PARTS).max(caps::SPLIT_MIN_BYTES)
+        && Budget::ALL.into_iter().max_by_key(bytes).is_some_and(|most| shard.inspect().would_gain_from_split(most))
 }
 
 /// Converts a group's status to protobuf. `shard` is 0 for the control group.

@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use quorate_client::task;
 use quorate_core::Stamp;
 use quorate_proto::v1;
+use quorate_proto::v1::checks_server::ChecksServer;
 use quorate_proto::v1::keys_server::KeysServer;
 use quorate_proto::v1::limits_batches_server::LimitsBatchesServer;
 use quorate_proto::v1::limits_server::LimitsServer;
@@ -64,6 +65,13 @@ impl Node {
         let gate = Arc::new(self.gate.clone());
         let unserved = Arc::clone(self.ingress.unserved());
         server::serve(listener, limit, self.routes(), self.tls.clone(), Some(gate), unserved, stop).boxed()
+    }
+
+    /// Returns the way in for the clients of this process, with every call authorized.
+    pub(super) fn local_port(&self) -> server::LocalPort {
+        let checks = Checks::new(Arc::clone(&self.ingress), Arc::clone(&self.reports), self.clients.subscribe());
+        let (routes, gate) = (Routes::new(ChecksServer::new(checks)), Arc::new(self.gate.clone()));
+        server::LocalPort::new(routes, &self.tls, gate, Arc::clone(self.ingress.unserved()))
     }
 
     /// Returns the node's gRPC services. They authenticate nobody: [`serve`](Self::serve) does that.

@@ -72,11 +72,13 @@ pub(super) fn parse_spec(request: v1::ClusterInitRequest) -> Result<ClusterSpec,
     let v1::ClusterInitRequest { nodes, name, shards, replicas } = request;
     let name = if name.is_empty() { "quorate".to_owned() } else { name };
     validate_cluster(&nodes, &name, (replicas != 0).then_some(replicas as usize))?;
-    let shards = if shards == 0 { caps::SHARDS_DEFAULT.max(nodes.len() as u32) } else { shards };
+    let target_replicas = if replicas == 0 { caps::DEFAULT_REPLICAS } else { replicas };
+    // If every node holds every shard, one node leads them all, and a check of several limits only costs more on several.
+    let usual = if nodes.len() as u32 <= target_replicas { 1 } else { nodes.len() as u32 };
+    let shards = if shards == 0 { usual } else { shards };
     if shards > caps::SHARDS {
         return Err(SpecError::ShardCount(shards));
     }
-    let target_replicas = if replicas == 0 { caps::DEFAULT_REPLICAS } else { replicas };
     Ok(ClusterSpec { replicas: target_replicas.min(nodes.len() as u32), nodes, name, shards, target_replicas })
 }
 
@@ -160,9 +162,11 @@ mod tests {
     }
 
     #[test]
-    fn default_is_one_shard_per_node_and_at_least_three() {
+    fn default_is_one_shard_if_every_node_holds_it_and_else_one_per_node() {
         let nodes = ["a:1", "b:1", "c:1", "d:1", "e:1"];
-        assert_eq!([1, 3, 4, 5].map(|count| parse_spec(request(&nodes[..count])).unwrap().shards), [3, 3, 4, 5]);
+        assert_eq!([1, 3, 4, 5].map(|count| parse_spec(request(&nodes[..count])).unwrap().shards), [1, 1, 4, 5]);
+        let with = |replicas| parse_spec(v1::ClusterInitRequest { replicas, ..request(&nodes) }).unwrap().shards;
+        assert_eq!([1, 5].map(with), [5, 1]);
         assert_eq!(parse_spec(v1::ClusterInitRequest { shards: 2, ..request(&nodes) }).unwrap().shards, 2);
     }
 

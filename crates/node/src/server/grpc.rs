@@ -45,7 +45,8 @@ pub(crate) async fn serve(
     unserved: Arc<Unserved>,
     stop: impl Future<Output = ()>,
 ) {
-    let port = Arc::new(Port::new(connection_limit, routes, tls, authorizer, Arc::clone(&unserved)));
+    let services = layered(connection_limit, routes, &tls, authorizer, Arc::clone(&unserved));
+    let port = Arc::new(Port { handshakes: Handshakes::new(tls.clone(), Arc::clone(&unserved)), tls, services });
     // Each connection holds a receiver while it is open.
     let stopping = watch::Sender::new(false);
     let accepting = async {
@@ -66,7 +67,22 @@ pub(crate) async fn serve(
 }
 
 /// The layers through which every call passes, outermost first.
-type Services = Counted<MemoryBudget<Authorized>>;
+pub(super) type Services = Counted<MemoryBudget<Authorized>>;
+
+pub(super) fn layered(
+    connection_limit: usize,
+    routes: Routes,
+    tls: &NodeTls,
+    authorizer: Option<Arc<dyn Authorizer>>,
+    unserved: Arc<Unserved>,
+) -> Services {
+    let common = caps::CALL_BUDGET_BYTES.max(connection_limit * caps::CALL_BUDGET_BYTES_PER_CONNECTION);
+    let (common, privileged) = (PerAddressBudget::new(common), PerAddressBudget::new(caps::CALL_BUDGET_BYTES));
+    let is_tls_required = tls.is_auth_required();
+    let privileges = authorizer.clone().filter(|_| is_tls_required);
+    let services = Authorized { services: routes.prepare(), authorizer, is_tls_required };
+    Counted { services: MemoryBudget::new(services, common, privileged).with_privileges_from(privileges), unserved }
+}
 
 /// The state that the connections of one listener share.
 struct Port {
@@ -76,23 +92,6 @@ struct Port {
 }
 
 impl Port {
-    fn new(
-        connection_limit: usize,
-        routes: Routes,
-        tls: NodeTls,
-        authorizer: Option<Arc<dyn Authorizer>>,
-        unserved: Arc<Unserved>,
-    ) -> Port {
-        let common = caps::CALL_BUDGET_BYTES.max(connection_limit * caps::CALL_BUDGET_BYTES_PER_CONNECTION);
-        let (common, privileged) = (PerAddressBudget::new(common), PerAddressBudget::new(caps::CALL_BUDGET_BYTES));
-        let is_tls_required = tls.is_auth_required();
-        let privileges = authorizer.clone().filter(|_| is_tls_required);
-        let services = Authorized { services: routes.prepare(), authorizer, is_tls_required };
-        let services = MemoryBudget::new(services, common, privileged).with_privileges_from(privileges);
-        let handshakes = Handshakes::new(tls.clone(), Arc::clone(&unserved));
-        Port { handshakes, tls, services: Counted { services, unserved } }
-    }
-
     /// Serves a connection on a task of its own, so that a slow caller delays no other.
     fn spawn(self: Arc<Self>, accepted: Accepted, stopping: watch::Receiver<bool>) {
         task::spawn(async move { self.serve(accepted, stopping).await });

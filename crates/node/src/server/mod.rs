@@ -18,10 +18,12 @@ mod file_limit;
 pub(crate) mod framed;
 mod grpc;
 mod handshake;
+mod local;
 pub(crate) mod memory_budget;
 mod metrics_http;
 
 pub use file_limit::connection_limit;
 pub(crate) use grpc::serve;
+pub(crate) use local::LocalPort;
 pub(crate) use metrics_http::{Readiness, serve_metrics};
 pub(crate) use quorate_http::per_address;

@@ -106,8 +106,8 @@ pub const SETTINGS: &[Setting] = &[
         name: "initial_shards",
         kind: Kind::Whole(1, crate::caps::SHARDS as u64),
         default: "",
-        meaning: "The number of shards of the cluster that `initial_members` form. Defaults to one per initial member, \
-            and at least 3. Ignored once the cluster exists.",
+        meaning: "The number of shards of the cluster that `initial_members` form. Defaults to 1, or to one per \
+            member if they are more than the replicas. Ignored once the cluster exists.",
         set: |settings, value| settings.forming.initial_shards = value.whole() as u32,
     },
     Setting {
@@ -122,7 +122,7 @@ pub const SETTINGS: &[Setting] = &[
         name: "auto_split",
         kind: Kind::Bool,
         default: "true",
-        meaning: "Split shards when nodes join, and before a shard reaches its fixed limits. Give every node the same value.",
+        meaning: "Split shards when nodes join, and when a shard grows large. Give every node the same value.",
         set: |settings, value| settings.auto_split = value.bool(),
     },
     Setting {

@@ -2175,7 +2175,7 @@ pub struct ClusterInitRequest {
     /// The cluster's name: letters, digits and `-`. Default: `quorate`.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// The number of shards, or 0 for the default: one per node, and at least 3.
+    /// The number of shards, or 0 for the default: 1, or one per node if there are more nodes than replicas.
     #[prost(uint32, tag = "3")]
     pub shards: u32,
     /// The number of replicas per shard: 1, 3 or 5, and at most the number of nodes. 0 selects the default of 3; with

@@ -225,7 +225,7 @@ async fn cluster_that_grows_splits_by_itself_until_every_node_leads_a_shard() {
     (0..3).for_each(|node| cluster.restart(node));
     let first = cluster.endpoints()[..3].to_vec();
     let admin = init_cluster(first.clone(), None).await;
-    assert_eq!(shard_count(&admin).await, 3);
+    assert_eq!(shard_count(&admin).await, 1);
     cluster.join(3, &first);
     until_ok("each of four nodes leads one of four shards", || async {
         let status = admin.status().await.map_err(|error| error.to_string())?;

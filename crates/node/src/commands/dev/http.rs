@@ -54,7 +54,7 @@ pub(super) fn serve(
 ) -> Result<Embedded, DevError> {
     let tls = certificates.map(Certificates::server).transpose()?;
     let connections = connection_limit(quorate_http::caps::CONNECTIONS);
-    Ok(Embedded::start(listener, layout.addresses(), tls, is_insecure, connections, Arc::new(|| true))?)
+    Ok(Embedded::start(listener, layout.addresses(), tls, is_insecure, connections, Arc::new(|| true), None)?)
 }
 
 fn loopback(port: u16) -> SocketAddr {

@@ -1,5 +1,5 @@
-//! Decides when a cluster splits a shard by itself: when it has too few for all members to share the deciding, and before
-//! a shard reaches a fixed limit. Shards cost CPU and cannot be merged, so it splits no more than that needs.
+//! Decides when a cluster splits a shard by itself: when it has too few for all members to share the deciding, and when
+//! a shard grows large. Shards cost CPU and cannot be merged, so it splits no more than that needs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -87,7 +87,7 @@ pub(crate) fn next_split(
         replicas.filter(|replica| replica.node == replica.leader).any(|leader| leader.needs_split)
     };
     let nearly_full = state.shards.iter().filter(|shard| is_nearly_full(shard));
-    let nearly_full = nearly_full.map(|shard| (shard, "it is close to the most that one shard can hold"));
+    let nearly_full = nearly_full.map(|shard| (shard, "it is close to the most that one shard should hold"));
     let widest = state.shards.iter().map(|shard| shard.weight().ilog2()).max();
     let is_short = for_members && shards_needed(state) > state.shards.len();
     let wide = state.shards.iter().filter(|shard| is_short && Some(shard.weight().ilog2()) == widest);
@@ -103,9 +103,28 @@ pub(crate) fn next_split(
     candidates.find(|(shard, _)| can_split(state, status, shard)).map(|(shard, why)| (shard.id, why))
 }
 
+/// Returns the advice for a saturated `node` with `threads`, if further shards could use idle threads or nodes. The cluster never
+/// splits for load by itself, because that cannot be undone.
+pub(crate) fn advice(state: &ControlState, node: &v1::NodeStatus, threads: usize) -> Option<v1::NodeProblem> {
+    let leads = node.replicas.iter().any(|replica| replica.shard != 0 && replica.leader == node.id);
+    let useful = state.live_members().count().max(threads);
+    (leads && node.load_percent >= caps::SATURATED_PERCENT && state.shards.len() < useful).then(|| {
+        v1::NodeProblem::new(
+            "too_few_shards",
+            format!("it is {}% busy, and the cluster has too few shards to share that load", node.load_percent),
+            &format!("if that lasts, run `quorate cluster reshard --shards {useful}`, which cannot be undone"),
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_shard_grows_only_as_far_as_the_nodes_need() {
+        assert_eq!([4, 5, 6, 9, 12].map(|nodes| shards_for(vec![1 << 24], nodes)), [4, 5, 10, 9, 20]);
+    }
 
     #[test]
     fn three_shards_grow_only_as_far_as_the_nodes_need() {

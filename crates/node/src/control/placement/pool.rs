@@ -222,7 +222,8 @@ fn scale(amount: u64, part: u64, whole: u64) -> u64 {
     (u128::from(amount) * u128::from(part) / u128::from(whole.max(1))) as u64
 }
 
-fn unit(budget: Budget) -> u64 {
+/// Returns the bytes of the pool that one unit of `budget` counts.
+pub(crate) fn unit(budget: Budget) -> u64 {
     if budget == Budget::Keys { KEY_BYTES } else { 1 }
 }
 

@@ -44,7 +44,7 @@ impl RunningMember {
     /// Returns the status of this node and its replicas.
     pub(in crate::node) fn status(&self) -> v1::NodeStatus {
         let mut replicas = vec![status_to_wire(0, &self.control.status())];
-        replicas.extend(self.replicas().values().map(Replica::status));
+        replicas.extend(self.replicas().values().map(|replica| replica.status(self.state_bytes())));
         let me = self.identity().node.0;
         let led = replicas.iter().filter(|replica| replica.leader == me);
         let time = led.map(|replica| Stamp(replica.stamp_us)).max();

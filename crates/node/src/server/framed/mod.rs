@@ -90,7 +90,7 @@ where
 
 /// The reason why the node closes a framed connection.
 #[derive(Debug, thiserror::Error)]
-enum CloseReason {
+pub(super) enum CloseReason {
     #[error(transparent)]
     Framing(#[from] FramingError),
     #[error("{}{}", refusal_prefix(.0), .0.message())]
@@ -120,17 +120,22 @@ where
         Some(path) if path == EXCHANGE_PATH => EXCHANGE_PATH,
         Some(_) => return Err(Status::unimplemented("this call is served only by gRPC").into()),
     };
-    let mut request = Request::new(Body::empty());
-    (*request.method_mut(), *request.uri_mut()) = (Method::POST, Uri::from_static(path));
-    *request.headers_mut() = headers;
-    request.extensions_mut().insert(caller);
-    let Ok(response) = services.oneshot(request).await;
+    let Ok(response) = services.oneshot(handshake(path, headers, caller)).await;
     if path == EXCHANGE_PATH {
         framed.set_max_data_bytes(caps::PEER_MESSAGE_BYTES);
         upgrade::<T, v1::PeerRequests, v1::PeerResponses>(framed, response, ended).await
     } else {
         upgrade::<T, v1::Frame, v1::FrameAnswer>(framed, response, ended).await
     }
+}
+
+/// Returns the call of `path` that stands for a handshake.
+pub(super) fn handshake(path: &'static str, headers: HeaderMap, caller: Caller) -> Request<Body> {
+    let mut request = Request::new(Body::empty());
+    (*request.method_mut(), *request.uri_mut()) = (Method::POST, Uri::from_static(path));
+    *request.headers_mut() = headers;
+    request.extensions_mut().insert(caller);
+    request
 }
 
 /// Serves the connection with the [`Upgrade`] in the `response` to its handshake. Fails if that is a refusal.
