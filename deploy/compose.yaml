@@ -24,6 +24,8 @@ x-node-environment: &node-environment
   QUORATE_INITIAL_MEMBERS: *endpoints
   QUORATE_REJOIN: "true"
   QUORATE_INSECURE: "true"
+  # Other containers call http://node1:8080, http://node2:8080 and http://node3:8080.
+  QUORATE_HTTP: 0.0.0.0:8080
   # The default is half of the machine's memory, which three nodes cannot all have.
   QUORATE_MEMORY_STATE_BYTES: 256MiB
   # For `docker compose exec node1 quorate`.

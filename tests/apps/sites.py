@@ -68,7 +68,9 @@ class Site:
         # Whether HTTP clients call the nodes' own ports, in place of the gateways.
         self.calls_nodes = False
 
-    def open(self, policies: str, deadline_seconds: float | None, gateways: int = 1, shards: int | None = SHARDS) -> "Site":
+    def open(
+        self, policies: str, deadline_seconds: float | None, gateways: int = 1, shards: int | None = SHARDS
+    ) -> "Site":
         """Starts the cluster, and each framework's application. Without a deadline, each keeps its default."""
         self.deadline_seconds = deadline_seconds
         self.cluster = Cluster(self.directory, self.stack, shards)

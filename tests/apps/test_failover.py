@@ -1,12 +1,16 @@
 """With no deadline or outage option anywhere, the loss of a node delays requests, refuses none, and changes no bill."""
 
+import contextlib
 import itertools
 import threading
 from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from application import Application
 from callers import at_once, new_address, new_user
+from conftest import selected
 from frameworks import APPLICATIONS
 from go import start_go
 from processes import until
@@ -20,9 +24,14 @@ BILLED: Changes = {
 REQUESTS_AFTER_EACH_KILL = 10
 
 
-@pytest.fixture(scope="module")
-def site(empty_site: Site) -> Site:
-    return empty_site.open(policy_file(EXACT, CLOSED, BILLED), None, gateways=2)
+@pytest.fixture(params=["nodes", "gateways"])
+def site(request: pytest.FixtureRequest, tmp_path: Path, pytestconfig: pytest.Config) -> Iterator[Site]:
+    """Node and Go call the ports of nodes with one shard, or gateways before three shards."""
+    with contextlib.ExitStack() as stack:
+        site = Site(tmp_path, stack, [name for name in selected(pytestconfig) if name in APPLICATIONS])
+        site.calls_nodes = request.param == "nodes"
+        gateways, shards = (0, 1) if site.calls_nodes else (2, 3)
+        yield site.open(policy_file(EXACT, CLOSED, BILLED), None, gateways, shards)
 
 
 def billed(site: Site) -> int:
@@ -33,7 +42,7 @@ def test_each_request_is_served_and_billed_once_while_nodes_and_a_gateway_are_ki
     site: Site, pytestconfig: pytest.Config
 ) -> None:
     site.connect_every_worker()
-    apps = {name: app for name, app in site.apps.items() if name in APPLICATIONS}
+    apps = dict(site.apps)
     apps["go"] = start_go(site, "global")
     statuses: dict[str, Counter[int]] = {name: Counter() for name in apps}
     is_over, before = threading.Event(), billed(site)
@@ -51,7 +60,7 @@ def test_each_request_is_served_and_billed_once_while_nodes_and_a_gateway_are_ki
     callers = threading.Thread(target=at_once, args=(call, list(statuses)))
     callers.start()
     try:
-        for process in [*itertools.islice(itertools.cycle(site.cluster.nodes), kills), site.cluster.gateways[0]]:
+        for process in [*itertools.islice(itertools.cycle(site.cluster.nodes), kills), *site.cluster.gateways[:1]]:
             wait_for_requests()
             process.kill()
             wait_for_requests()

@@ -5,7 +5,7 @@
 
 const { headerOf } = require("./headers.js");
 const { requestOf } = require("./hono-request.js");
-const { contains, isPrivate, keyOf, parseAddress } = require("./ip.js");
+const { contains, dottedKey, isPrivate, keyOf, parseAddress } = require("./ip.js");
 const { parseProxies, verifyFramework } = require("./proxies.js");
 const { visitOf } = require("./visits.js");
 const { PROCESS, warn } = require("./warn.js");
@@ -78,6 +78,9 @@ function frameworkKey(request) {
   verifyFramework(request);
   const { ip, socket } = request;
   if (!ip && socket?.destroyed === false) throw new TypeError(ON_UNIX);
+  // Only an entry before the caller's own could show a proxy that is not trusted.
+  const plain = ip && (headerOf(request, "x-forwarded-for") ?? ip) === ip ? dottedKey(ip) : undefined;
+  if (plain) return plain;
   const entries = forwardedFor(request);
   const position = ip === socket?.remoteAddress ? entries.length : entries.lastIndexOf(ip ?? "");
   const caller = parseAddress(ip);

@@ -4,8 +4,6 @@
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
-const { limitName } = require("./keys.js");
-
 const SLOTS = 16_384;
 /** The most requests of one slot that run uncharged, and so the most by which a process lets a key exceed its limit. */
 const MAX_DEFERRED = 8;
@@ -110,7 +108,7 @@ class Slot {
   }
 
   get #isLow() {
-    return performance.now() < this.#lowUntil;
+    return this.#marks > 0 && performance.now() < this.#lowUntil;
   }
 
   /**
@@ -158,6 +156,20 @@ class Slot {
 const tables = new WeakMap();
 
 /**
+ * @param {number} hash
+ * @param {string} text
+ * @param {number} seed
+ * @returns {number}
+ */
+function mix(hash, text, seed) {
+  for (let index = 0; index < text.length; index++) {
+    hash = Math.imul(hash ^ text.charCodeAt(index), 0x85ebca6b);
+    hash = ((hash ^ (hash >>> 15)) + seed) | 0;
+  }
+  return hash;
+}
+
+/**
  * @param {object} client
  * @param {Api.Limit[]} limits
  * @returns {Slot}
@@ -166,12 +178,9 @@ function slotOf(client, limits) {
   let table = tables.get(client);
   // The seed keeps a caller from choosing a key that shares another's slot.
   if (!table) tables.set(client, (table = { seed: crypto.getRandomValues(new Int32Array(1))[0], slots: Array(SLOTS) }));
-  const text = limits.map(limitName).join("\n");
-  let hash = table.seed;
-  for (let index = 0; index < text.length; index++) {
-    hash = Math.imul(hash ^ text.charCodeAt(index), 0x85ebca6b);
-    hash = (hash ^ (hash >>> 15)) + table.seed;
-  }
+  const { seed } = table;
+  let hash = seed;
+  for (const { policy, key } of limits) hash = mix(mix(hash, policy, seed), String(key), seed);
   return (table.slots[(hash >>> 0) % SLOTS] ??= new Slot());
 }
 

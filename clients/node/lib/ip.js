@@ -86,4 +86,13 @@ function keyOf(address) {
   return `${canonical(`${groups.join(":")}::`)}/64`;
 }
 
-module.exports = { contains, isPrivate, keyOf, parseAddress, parseNetwork };
+/**
+ * Returns the key of an IPv4 address in the usual spelling, which needs no arithmetic.
+ * @param {string} text
+ * @returns {string | undefined}
+ */
+function dottedKey(text) {
+  return DOTTED.exec(text)?.[1];
+}
+
+module.exports = { contains, dottedKey, isPrivate, keyOf, parseAddress, parseNetwork };

@@ -82,6 +82,17 @@ class KnownPolicies {
     return limits.some(({ policy = "" }) => this.#traits.get(policy)?.isBilled);
   }
 
+  /**
+   * Returns whether all policies are known to be neither billed nor to have permits.
+   * @type {(limits: Limits) => boolean}
+   */
+  arePlain(limits) {
+    return limits.every(({ policy = "" }) => {
+      const traits = this.#traits.get(policy);
+      return traits !== undefined && !traits.isBilled && !traits.hasPermits;
+    });
+  }
+
   /** @type {(limits: Limits) => boolean} */
   mayBeBilled(limits) {
     return limits.some(({ policy = "" }) => this.#traits.get(policy)?.isBilled ?? true);

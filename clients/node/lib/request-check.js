@@ -21,6 +21,8 @@ const { within } = require("./time.js");
 const MAX_LIMITS = 16;
 /** It outlasts an election. */
 const HOLD_TTL_MS = 10_000;
+/** @type {Api.CheckOptions} */
+const LEFT_TO_GATEWAY = Object.freeze({ refundIfLate: "gateway" });
 
 /**
  * An application's own client has neither symbol, and so holds no permits and bills nothing.
@@ -66,8 +68,9 @@ function merge(grant, earlier) {
  * @returns {Promise<Api.Decision>}
  */
 function check(client, limits, options) {
+  if (limits.length !== 1) return client.checkAll(limits, options);
   const [{ policy, key, ...amounts }] = limits;
-  return limits.length === 1 ? client.check(policy, key, { ...amounts, ...options }) : client.checkAll(limits, options);
+  return client.check(policy, key, { ...amounts, ...options });
 }
 
 /**
@@ -153,7 +156,24 @@ async function checkParts(client, limits, plan) {
  * @param {Plan} plan
  * @returns {Promise<Outcome>}
  */
-async function checkRequest(client, plan) {
+function checkRequest(client, plan) {
+  const { limits, order, refundsByStatus, mayUndo } = plan;
+  const isPlain = !order && !refundsByStatus && !mayUndo && limits.length <= MAX_LIMITS && client[INTERNALS]?.policies.arePlain(limits);
+  if (!isPlain) return checkWithPermit(client, plan);
+  // Most requests have only the counted part.
+  return check(client, limits, LEFT_TO_GATEWAY).then((decision) => {
+    plan.onDecision?.(decision);
+    // A handler cannot refund a copy.
+    return { decision: plan.guardLimits?.length ? { ...decision } : decision };
+  });
+}
+
+/**
+ * @param {LimiterClient} client
+ * @param {Plan} plan
+ * @returns {Promise<Outcome>}
+ */
+async function checkWithPermit(client, plan) {
   const { limits } = plan;
   const internals = client[INTERNALS];
   const held = limits.filter(({ policy }) => internals?.policies.hasPermits(policy));

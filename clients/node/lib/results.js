@@ -49,6 +49,19 @@ function replayMark(headers) {
 }
 
 /**
+ * @param {Record<string, string>} headers
+ * @returns {Record<string, string>}
+ */
+function passedHeaders(headers) {
+  /** @type {Record<string, string>} */
+  const passed = {};
+  for (const name in headers) {
+    if (PASSED_HEADERS.test(name)) passed[name] = headers[name];
+  }
+  return passed;
+}
+
+/**
  * @param {Answer} answer
  * @returns {Api.Decision}
  */
@@ -58,11 +71,8 @@ function decision({ body, headers }) {
   }
   const result = Object.assign(camelCased(body), replayMark(headers));
   result.limits = body.limits.map(camelCased);
-  result.headers = {};
-  for (const name of Object.keys(headers)) {
-    if (PASSED_HEADERS.test(name)) result.headers[name] = headers[name];
-  }
-  for (const name of Object.keys(body)) {
+  result.headers = passedHeaders(headers);
+  for (const name of body.allowed ? [] : Object.keys(body)) {
     if (PROBLEM_MEMBERS.has(name)) (result.problem ??= {})[name] = body[name];
   }
   return result;

@@ -26,7 +26,12 @@ type Output = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 
 /// A call that starts when it is first polled.
 #[pyclass(frozen, generic, module = "quorate._native")]
-pub(crate) struct Call(ProcessBound<BoxFuture<'static, Output>>);
+pub(crate) struct Call {
+    future: ProcessBound<BoxFuture<'static, Output>>,
+    /// Whether it checks a web request. If such a call needs no answer of the cluster, it has billed nothing.
+    #[pyo3(get)]
+    pub(crate) is_admission: bool,
+}
 
 impl Call {
     pub(crate) fn new<T, F>(process: &'static Process, future: F) -> Call
@@ -49,12 +54,12 @@ impl Call {
                 convert(py, result)
             })
         };
-        Call(ProcessBound::new(process, Some(future.map(output).boxed())))
+        Call { future: ProcessBound::new(process, Some(future.map(output).boxed())), is_admission: false }
     }
 
     /// Polls the future. Returns `None` if it has finished or was canceled.
     fn poll_with(&self, waker: &Waker) -> Option<Poll<Output>> {
-        let (mut slot, _runtime) = (self.0.try_lock()?, self.0.process.enter());
+        let (mut slot, _runtime) = (self.future.try_lock()?, self.future.process.enter());
         let polled = slot.as_mut()?.poll_unpin(&mut Context::from_waker(waker));
         slot.take_if(|_| polled.is_ready());
         Some(polled)
@@ -93,17 +98,30 @@ impl Call {
         }
     }
 
+    /// Polls the call outside its task, and returns whether [`poll`](Self::poll) will have the result.
+    fn start(&self, poller: &Poller, token: u64) -> bool {
+        match self.poll_with(&poller.waker(token)) {
+            Some(Poll::Pending) => return false,
+            Some(Poll::Ready(output)) => {
+                if let Some(mut slot) = self.future.try_lock() {
+                    *slot = Some(std::future::ready(output).boxed());
+                }
+            }
+            None => {}
+        }
+        true
+    }
+
     /// Returns the result. If there is none yet, returns `poller`, which reports `token` when it is time to poll again.
     fn poll(&self, poller: &Bound<'_, Poller>, token: u64) -> PyResult<Py<PyAny>> {
-        let waker = Waker::from(Arc::new(Notify { ready: Arc::downgrade(&poller.get().0), token }));
-        match self.poll_with(&waker).ok_or_else(not_running)? {
+        match self.poll_with(&poller.get().waker(token)).ok_or_else(not_running)? {
             Poll::Ready(output) => output(poller.py()),
             Poll::Pending => Ok(poller.clone().into_any().unbind()),
         }
     }
 
     fn cancel(&self) {
-        self.0.clear();
+        self.future.clear();
     }
 }
 
@@ -134,6 +152,12 @@ impl Wake for Notify {
             // This cannot fail: both ends are open, and the socket is nearly empty.
             let _ = (&ready.writer).write_all(&[0]);
         }
+    }
+}
+
+impl Poller {
+    fn waker(&self, token: u64) -> Waker {
+        Waker::from(Arc::new(Notify { ready: Arc::downgrade(&self.0), token }))
     }
 }
 

@@ -181,11 +181,13 @@ impl Connection {
                 limits.push(joined.clone());
             }
         }
-        self.decide(started, limits, async move |client, process, limits| {
+        let mut call = self.decide(started, limits, async move |client, process, limits| {
             let id = request_id.as_deref().map(RequestId::new);
             let admission = admit(&client, borrowed(&limits[..own]), id, &tickets, &terms).await?;
             Ok(hand_over(process, &client, admission, request_id).await)
-        })
+        });
+        call.is_admission = true;
+        call
     }
 
     /// Returns this process's client, if it has one.

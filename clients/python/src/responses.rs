@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Request, Response};
 use pyo3::prelude::*;
+use pyo3::types::PyBytes;
 use quorate_client::identity::{self, Identify as _, Peer};
 use quorate_client::layer::{self, Dialect};
 
@@ -24,6 +25,7 @@ const DIALECTS: [(&str, Dialect); 6] = [
 ];
 
 type Headers = Vec<(String, String)>;
+type RawHeader<'py> = (Bound<'py, PyBytes>, Bound<'py, PyBytes>);
 /// The status, headers and body.
 type Parts = (u16, Headers, Vec<u8>);
 
@@ -45,6 +47,13 @@ impl Responder {
     fn with_policies(&self) -> layer::Responder {
         self.inner.clone().with(self.connection.get().client(), layer::Responder::with_policies)
     }
+
+    fn respond(&self, decision: &Decision, status: u16, present: HeaderMap) -> Response<()> {
+        let mut response = Response::new(());
+        (*response.status_mut(), *response.headers_mut()) = (status.try_into().unwrap_or_default(), present);
+        self.with_policies().add_headers(&decision.inner, &mut response);
+        response
+    }
 }
 
 #[pymethods]
@@ -63,11 +72,14 @@ impl Responder {
     /// Returns the rate limit headers of a response with `status`, to which inner limits have added `present`.
     fn headers(&self, decision: &Decision, status: u16, present: Headers) -> Headers {
         let valid = |(name, value): (String, String)| Some((HeaderName::try_from(name).ok()?, value.parse().ok()?));
-        let mut response = Response::new(());
-        *response.status_mut() = status.try_into().unwrap_or_default();
-        *response.headers_mut() = present.into_iter().filter_map(valid).collect();
-        self.with_policies().add_headers(&decision.inner, &mut response);
-        headers(response.headers())
+        headers(self.respond(decision, status, present.into_iter().filter_map(valid).collect()).headers())
+    }
+
+    /// Like `headers` without any present, as ASGI has them.
+    fn raw_headers<'py>(&self, py: Python<'py>, decision: &Decision, status: u16) -> Vec<RawHeader<'py>> {
+        let response = self.respond(decision, status, HeaderMap::new());
+        let bytes = |bytes| PyBytes::new(py, bytes);
+        response.headers().iter().map(|(name, value)| (bytes(name.as_ref()), bytes(value.as_bytes()))).collect()
     }
 
     fn denied(&self, decision: &Decision) -> Parts {

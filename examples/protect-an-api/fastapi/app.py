@@ -30,9 +30,9 @@ User = Annotated[int | None, Depends(get_current_user)]
 
 
 async def limits(request: HTTPConnection, user: User) -> list[Limit | None]:
-    address = client_ip(request) or ""  # a request without an address gets 400
     per_user = Limit("per-user", user) if user is not None else None
-    searches = Limit("search", address if user is None else user) if request.scope["endpoint"] is search else None
+    searcher = (client_ip(request) or "") if user is None else user  # a request without an address gets 400
+    searches = Limit("search", searcher) if request.scope["endpoint"] is search else None
     return [per_user, searches, Limit("global", "everyone")]
 
 

@@ -12,6 +12,7 @@ const { builtin, isTraced } = require("./runtime.js");
  * @property {(text: string) => boolean} read Returns whether it needs more.
  * @property {() => void} end
  * @property {(cause: unknown, isSent: boolean) => void} fail
+ * @property {boolean} [isResentIfLost] Whether the request is sent again if its connection turns out to be closed.
  * @property {Stop} [unawaited] Once this has aborted, the process may exit before the response.
  * @property {{ aborted: boolean }} [unsentStop] Once this has aborted, the request fails instead of being written.
  */

@@ -9,9 +9,13 @@
 const { CONNECT_TIMEOUT_MS, DRAIN_TIMEOUT_MS, MAX_RESPONSE_CHARACTERS } = require("./bounds.js");
 const { nextTurn } = require("./runtime.js");
 
+/** A connection that has had an answer this recently is rarely closed. */
+const FRESH_MS = 50;
+
 /**
  * @typedef {object} Carrier A connection that holds one request.
  * @property {boolean} isReused
+ * @property {number} [idleSince]
  * @property {any} socket It is known once the carrier has called `attach`.
  * @property {() => void} write
  * @property {() => void} close
@@ -65,9 +69,14 @@ class Exchange {
     unawaited?.addEventListener("abort", this.#unref);
     if (unawaited?.aborted) this.#unref();
     else this.#carrier.socket.ref();
-    // The gateway may have closed the connection while the event loop was busy.
-    if (this.#carrier.isReused) void nextTurn().then(() => this.write());
-    else this.#timer = setTimeout(() => this.fail(new Error(`no connection in ${CONNECT_TIMEOUT_MS} ms`)), CONNECT_TIMEOUT_MS);
+    if (!this.#carrier.isReused) {
+      this.#timer = setTimeout(() => this.fail(new Error(`no connection in ${CONNECT_TIMEOUT_MS} ms`)), CONNECT_TIMEOUT_MS);
+    } else if (this.#receiver.isResentIfLost && performance.now() < (this.#carrier.idleSince ?? -Infinity) + FRESH_MS) {
+      this.write();
+    } else {
+      // The gateway may have closed the connection while the event loop was busy, which only a poll shows.
+      void nextTurn().then(() => this.write());
+    }
   }
 
   /** @returns {void} */

@@ -17,6 +17,8 @@ const { builtin, captureContext, nextTurn } = require("./runtime.js");
 
 const ROUTES = new Set("check peek refund reserve settle adjust block reset permits/take permits/renew permits/release".split(" "));
 const MAX_BATCH_BYTES = 65_536;
+/** This many calls leave before the end of the turn, so that the cluster decides them while a busy server reads further requests. */
+const EARLY_BATCH_CALLS = 8;
 const BATCH_OVERHEAD_BYTES = '{"calls":[]}'.length;
 const CALL_OVERHEAD_BYTES = '{"":},'.length;
 /** A proxy may send these after it has forwarded the request, so they do not show that nothing ran. */
@@ -93,8 +95,10 @@ class Gateway {
   post(attempt) {
     return new Promise((resolve) => {
       // A server gets each request in a callback of its own, so a microtask would find only one call.
-      // Sending before the end of the turn would also write to connections whose closing no poll has seen yet.
-      if (this.#pending.push({ attempt, context: captureContext(), resolve }) === 1) void nextTurn().then(() => this.#flush());
+      const count = this.#pending.push({ attempt, context: captureContext(), resolve });
+      if (count === 1) void nextTurn().then(() => this.#flush());
+      // The other calls of this callback still join the batch.
+      else if (count === EARLY_BATCH_CALLS) process.nextTick(() => this.#flush());
     });
   }
 
@@ -136,6 +140,7 @@ class Gateway {
     /** @type {Receiver} */
     const receiver = {
       unsentStop,
+      isResentIfLost: call.isResentIfLost,
       start: (status, received) => {
         head = { status, headers: received };
         this.#batching.recordOffer(received);
@@ -188,6 +193,7 @@ class Gateway {
       else this.#batching.recordFailure(isRefused);
     };
     return {
+      isResentIfLost: calls.every(({ attempt }) => attempt.call.isResentIfLost),
       start: (received, headers) => {
         status = received;
         leader = headers[LEADER_HEADER];

@@ -135,9 +135,8 @@ class Exchange:
         self.is_rejected = False
         self._is_whole = False
         self._start: Message | None = None
-        outer: Exchange | None = scope.get(EXCHANGE)
-        self._is_outermost = outer is None or outer._inbox.is_complete
-        self._inbox: _Inbox = _Inbox(receive) if outer is None or self._is_outermost else outer._inbox
+        self._is_outermost = not is_watched(scope)
+        self._inbox: _Inbox = _Inbox(receive) if self._is_outermost else scope[EXCHANGE]._inbox
         self.receive: Receive = self._inbox.receive if self._is_outermost else receive
         if self._is_outermost:
             scope[EXCHANGE] = self
@@ -161,7 +160,6 @@ class Exchange:
         return not self._inbox.has_read and any(name == b"expect" for name, _ in self._scope.get("headers", ()))
 
     async def _respond(self, status: int) -> None:
-        self.has_failed = status >= 400
         free = []
         for bill in self.bills:
             cause = FAILED if self._is_outermost and bill.is_running else bill.raised
@@ -191,12 +189,14 @@ class Exchange:
         kind = message["type"]
         if self._start is None and (status := message.get("status") or HANDSHAKE_STATUSES.get(kind)):
             # Headers may be any iterable, and are read more than once.
-            self._start = message = (
-                {**message, "headers": list(message["headers"])} if message.get("headers") else message
-            )
+            if not isinstance(message.get("headers") or [], list):
+                message = {**message, "headers": list(message["headers"])}
+            self._start = message
             if self.is_rejected and "status" in message:
                 message = {**message, "headers": encoded(uncached(decoded(message)))}
-            await self._respond(status)
+            self.has_failed = status >= 400
+            if self.bills:
+                await self._respond(status)
             if kind in HANDSHAKE_STATUSES or status in (204, 304) or self._scope.get("method") == "HEAD":
                 _keep(self.bills)
         elif kind in _FILES or (kind in _BODIES and message.get("body")):
@@ -233,6 +233,26 @@ class Exchange:
             if self._is_outermost:
                 del _running[self]
                 self._inbox.close()
+                if self._is_whole:
+                    self._leave_server()
+
+    def _leave_server(self) -> None:
+        """Drops what refers to the scope, which refers to this. Otherwise only the garbage collector would free a request."""
+        self._scope, self._send, self._inbox._receive = {}, _send_too_late, _receive_too_late
+
+
+async def _send_too_late(message: Message) -> None:
+    raise RuntimeError(f"cannot send {message['type']}, because the response is complete")
+
+
+async def _receive_too_late() -> Message:
+    return {"type": "http.disconnect"}
+
+
+def is_watched(scope: Scope) -> bool:
+    """Returns whether the request is within an `Exchange`."""
+    outer: Exchange | None = scope.get(EXCHANGE)
+    return outer is not None and not outer._inbox.is_complete
 
 
 def _is_stream(start: Message) -> bool:

@@ -24,6 +24,8 @@ Steps: TypeAlias = Generator[Call[Any] | Awaitable[Any], Any, T]
 
 # The usual results of an application's functions. It takes longer to ask whether they are awaitable.
 _PLAIN_TYPES = frozenset([bool, int, str, list, Limit, type(None)])
+# The margin of a guard. A request takes a place in that until its check has started.
+_CALLS_PER_START = 8
 
 
 class _Waiters:
@@ -33,7 +35,23 @@ class _Waiters:
         self.poller = Poller()
         self.futures: dict[int, asyncio.Future[None]] = {}
         self.tokens = itertools.count()
+        self._unstarted: list[tuple[Call[Any], int]] = []
         loop.add_reader(self.poller.fileno(), self._wake)
+
+    def start_soon(self, loop: asyncio.AbstractEventLoop, call: Call[Any], token: int) -> None:
+        """Starts `call` with the others of this turn of the loop, so that they share a frame and the wake of its thread."""
+        if not self._unstarted:
+            loop.call_soon(self._start)
+        self._unstarted.append((call, token))
+        if len(self._unstarted) == _CALLS_PER_START:
+            self._start()
+
+    def _start(self) -> None:
+        calls, self._unstarted = self._unstarted, []
+        for call, token in calls:
+            future = self.futures.get(token)
+            if future is not None and not future.done() and call.start(self.poller, token):
+                self.futures.pop(token).set_result(None)
 
     def _wake(self) -> None:
         for token in self.poller.take():
@@ -65,6 +83,11 @@ async def finish(call: Call[T]) -> T:
     poller, token = waiters.poller, next(waiters.tokens)
     future = None
     try:
+        # A lone call starts at once.
+        if waiters.futures and call.is_admission:
+            future = waiters.futures[token] = loop.create_future()
+            waiters.start_soon(loop, call, token)
+            await future
         while (result := call.poll(poller, token)) is poller:
             future = waiters.futures[token] = loop.create_future()
             await future

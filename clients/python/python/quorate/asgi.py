@@ -8,7 +8,7 @@ from . import _exchange
 from ._addresses import address_key, asgi_origin
 from ._api_keys import asgi_api_key
 from ._clients import AsyncClient, Client
-from ._exchange import EXCHANGE, HANDSHAKE_STATUSES, Exchange, decoded, encoded, watching_shutdown
+from ._exchange import EXCHANGE, HANDSHAKE_STATUSES, Exchange, decoded, encoded, is_watched, watching_shutdown
 from ._hooks import watch_starlette
 from ._late_keys import REVIEWS, review
 from ._limiter import (
@@ -82,7 +82,7 @@ def _with_limits(start: Message, verdict: Admitted) -> list[tuple[bytes, bytes]]
     for name, _ in headers:
         if b"ratelimit" in name.lower():
             return encoded(verdict.all_headers(start["status"], decoded({"headers": headers})))
-    return headers + encoded(verdict.responder.headers(verdict.decision, start["status"], []))
+    return headers + verdict.responder.raw_headers(verdict.decision, start["status"])
 
 
 def _adding_headers(scope: Scope, send: Send, verdict: Admitted) -> Send:
@@ -100,8 +100,9 @@ def _adding_headers(scope: Scope, send: Send, verdict: Admitted) -> Send:
 def _ending(ticket: OpenTicket, send: Send) -> Send:
     async def end_and_send(message: Message) -> None:
         if status := message.get("status") or HANDSHAKE_STATUSES.get(message["type"]):
-            # Headers may be any iterable, and are read more than once.
-            message = {**message, "headers": list(message["headers"])} if "headers" in message else message
+            if ticket.is_preflight:
+                # Headers may be any iterable, and are read again.
+                message = {**message, "headers": list(message.get("headers") or ())}
             ticket.respond(status, answers_preflight=ticket.is_preflight and allows_origin(decoded(message)))
         await send(message)
 
@@ -208,14 +209,20 @@ class RateLimitMiddleware:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):
             return await self._app(scope, watching_shutdown(receive), send)
+        # A guard has no bills, so it needs no exchange within another.
+        if self._limiter.is_guard and is_watched(scope):
+            return await self._guard(scope, receive, send)
         exchange = Exchange(scope, receive, send)
-        await exchange.run(self._guard(scope, exchange) if self._limiter.is_guard else self._check(scope, exchange))
+        is_guard = self._limiter.is_guard
+        await exchange.run(
+            self._guard(scope, exchange.receive, exchange.send) if is_guard else self._check(scope, exchange)
+        )
 
-    async def _guard(self, scope: Scope, exchange: Exchange) -> None:
+    async def _guard(self, scope: Scope, receive: Receive, send: Send) -> None:
         verdict, ticket = await finish_steps(self._limiter.guard(scope, scope))
-        send = exchange.send if ticket is None else _ending(ticket, exchange.send)
+        send = send if ticket is None else _ending(ticket, send)
         try:
-            await self._serve(scope, exchange.receive, send, exchange, verdict)
+            await (self._app(scope, receive, send) if verdict is None else self._serve(scope, receive, send, verdict))
         finally:
             if ticket is not None:
                 ticket.close()
@@ -225,14 +232,14 @@ class RateLimitMiddleware:
         verdict = await finish_steps(self._limiter.admit(scope, scope, replay.read))
         if isinstance(verdict, Admitted):
             scope[DECISION] = verdict.decision
-        await self._serve(scope, replay.receive, exchange.send, exchange, verdict)
+            if verdict.bill is not None:
+                exchange.follow(verdict.bill)
+                verdict = await unless_left(verdict, scope)
+        await self._serve(scope, replay.receive, exchange.send, verdict)
         if REVIEWS in scope:
             await finish_steps(review(scope, scope.get("endpoint")))
 
-    async def _serve(self, scope: Scope, receive: Receive, send: Send, exchange: Exchange, verdict: Verdict) -> None:
-        if isinstance(verdict, Admitted) and verdict.bill is not None:
-            exchange.follow(verdict.bill)
-            verdict = await unless_left(verdict, scope)
+    async def _serve(self, scope: Scope, receive: Receive, send: Send, verdict: Verdict) -> None:
         if verdict is None:
             await self._app(scope, receive, send)
         elif isinstance(verdict, Rejected):

@@ -4,6 +4,7 @@ import inspect
 import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, MutableMapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Annotated, Any, cast
 
@@ -19,7 +20,7 @@ from ._addresses import asgi_origin
 from ._bill import FAILED, Bill
 from ._clients import AsyncClient, Client
 from ._errors import UnsupportedError
-from ._exchange import EXCHANGE, encoded
+from ._exchange import EXCHANGE
 from ._hooks import watch_starlette
 from ._late_keys import REVIEWS, review
 from ._limiter import (
@@ -45,8 +46,8 @@ __all__ = ["RateLimit"]
 _OLDEST_VERSION = (0, 121)
 # The name under which the scope has the value of the dependency `limits`, until the limiter takes it.
 _LIMITS = "quorate.limits"
-# The name under which it has the decision of each `RateLimit`, for a route that depends on one twice.
-_DECISIONS = "quorate.decisions"
+# The name under which it lists each `RateLimit` that has admitted the request, with its verdict.
+_VERDICTS = "quorate.verdicts"
 
 
 def _require_version() -> None:
@@ -64,20 +65,26 @@ class _Rejection(HTTPException):
 
     def __init__(self, rejected: Rejected) -> None:
         super().__init__(rejected.status, json.loads(rejected.body)["detail"])
-        self._describe(rejected)
-
-    def _describe(self, rejected: Rejected) -> None:
-        self._rejected = rejected
         self.headers = combined([one for one in rejected.headers if one[0] != "content-type"])
         self.response = Response(rejected.body, rejected.status, combined(rejected.headers))
-
-    def add_outer(self, outer: Admitted) -> None:
-        """Adds the headers of an earlier dependency, which FastAPI drops if a later one raises."""
-        self._describe(self._rejected._replace(headers=outer.all_headers(self.status_code, self._rejected.headers)))
 
 
 async def _respond(_: HTTPConnection, rejection: _Rejection) -> Response:
     return rejection.response
+
+
+def _rejection(scope: MutableMapping[str, Any], rejected: Rejected) -> Exception:
+    if not can_respond(scope):
+        return WebSocketException(TRY_AGAIN_LATER)
+    # Starlette keeps its handlers in the scope. Adding one there saves every application a line of set-up.
+    by_class, _ = scope.get("starlette.exception_handlers", ({}, {}))
+    by_class.setdefault(_Rejection, _respond)
+    if exchange := scope.get(EXCHANGE):
+        exchange.is_rejected = True
+    # FastAPI drops the headers of earlier dependencies if a later one raises.
+    for _, outer in reversed(scope.get(_VERDICTS, ())):
+        rejected = rejected._replace(headers=outer.all_headers(rejected.status, rejected.headers))
+    return _Rejection(rejected)
 
 
 def _follow_route(scope: MutableMapping[str, Any], bill: Bill) -> None:
@@ -99,6 +106,27 @@ async def _report(scope: MutableMapping[str, Any], bill: Bill, error: BaseExcept
     elif scope["type"] == "http":
         # The application had started before this limiter was made, so assume FastAPI's own handlers.
         await finish_steps(bill.fail(error) if status == FAILED else bill.respond(status))
+
+
+@asynccontextmanager
+async def _ending(scope: MutableMapping[str, Any], verdict: Admitted | None) -> AsyncIterator[None]:
+    """Ends the bill and the permit of a request with its route, and then looks for limits that were left out."""
+    bill = None if verdict is None else verdict.bill
+    if bill is not None:
+        _follow_route(scope, bill)
+    try:
+        yield
+    except BaseException as error:
+        if bill is not None:
+            await _report(scope, bill, error)
+        raise
+    finally:
+        if verdict is not None:
+            verdict.permit.discard()
+        if bill is not None and EXCHANGE not in scope:
+            bill.keep()
+    if REVIEWS in scope:
+        await finish_steps(review(scope, scope.get("endpoint")))
 
 
 async def _read_body(request: HTTPConnection) -> Body:
@@ -128,13 +156,12 @@ async def _read_body(request: HTTPConnection) -> Body:
 def _signature(limits: Callable[..., object]) -> inspect.Signature:
     """Returns a signature for `RateLimit.__call__` by which FastAPI solves `limits` and its dependencies first."""
 
-    async def with_limits(request: HTTPConnection, value: Annotated[Any, Depends(limits)]) -> HTTPConnection:
-        request.scope[_LIMITS] = value
-        return request
-
-    def call(request: Annotated[Any, Depends(with_limits, use_cache=False)], response: Response) -> None: ...
+    def call(request: HTTPConnection, response: Response, limits: Annotated[Any, Depends(limits)]) -> None: ...
 
     return inspect.signature(call)
+
+
+def _without_limits(request: HTTPConnection, response: Response) -> None: ...
 
 
 def _solved(limits: Callable[..., Any]) -> Callback[Request, Limits]:
@@ -185,7 +212,7 @@ class RateLimit:
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
         _require_version()
-        self._limiter: Limiter[Request] = Limiter(
+        self._limiter: Limiter[Any] = Limiter(
             client,
             asgi_origin,
             policy,
@@ -202,45 +229,26 @@ class RateLimit:
         )
         watch_starlette()
         self._has_limits = limits is not None
-        if limits is not None:
-            self.__signature__ = _signature(limits)
+        self.__signature__ = inspect.signature(_without_limits) if limits is None else _signature(limits)
 
-    async def __call__(self, request: HTTPConnection, response: Response) -> AsyncIterator[Decision | None]:
-        check = self._limiter.admit(cast("Request", request), request.scope, partial(_read_body, request))
-        verdict = await finish_steps(check)
-        if isinstance(verdict, Admitted):
-            verdict = await unless_left(verdict, request.scope)
+    async def __call__(self, request: HTTPConnection, response: Response, limits: object = None) -> Decision | None:
+        scope = request.scope
+        if self._has_limits:
+            scope[_LIMITS] = limits
+        verdict = await finish_steps(self._limiter.admit(request, scope, partial(_read_body, request)))
+        if isinstance(verdict, Admitted) and verdict.bill is not None:
+            verdict = await unless_left(verdict, scope)
+        if isinstance(verdict, Rejected):
+            raise _rejection(scope, verdict)
+        # FastAPI's wrapping of a generator takes longer than the check, so only a request that needs an ending gets one.
+        if REVIEWS in scope or (verdict is not None and (verdict.bill is not None or verdict.permit.is_held())):
+            await scope["fastapi_inner_astack"].enter_async_context(_ending(scope, verdict))
         if verdict is None:
-            yield request.scope.get(_DECISIONS, {}).get(self)
-        elif isinstance(verdict, Rejected) and not can_respond(request.scope):
-            raise WebSocketException(TRY_AGAIN_LATER)
-        elif isinstance(verdict, Rejected):
-            # Starlette keeps its handlers in the scope. Adding one there saves every application a line of set-up.
-            by_class, _ = request.scope.get("starlette.exception_handlers", ({}, {}))
-            by_class.setdefault(_Rejection, _respond)
-            if exchange := request.scope.get(EXCHANGE):
-                exchange.is_rejected = True
-            raise _Rejection(verdict)
+            earlier = dict(scope.get(_VERDICTS, ())).get(self) if self._has_limits else None
+            return None if earlier is None else cast("Decision", earlier.decision)
+        if response.raw_headers:
+            response.headers.update(combined(verdict.rate_limit_headers(200, response.headers.items())))
         else:
-            if response.raw_headers:
-                response.headers.update(combined(verdict.rate_limit_headers(200, response.headers.items())))
-            else:
-                response.raw_headers += encoded(combined(verdict.rate_limit_headers(200, ())).items())
-            if self._has_limits:
-                request.scope.setdefault(_DECISIONS, {})[self] = verdict.decision
-            if verdict.bill is not None:
-                _follow_route(request.scope, verdict.bill)
-            try:
-                yield verdict.decision
-            except BaseException as error:
-                if isinstance(error, _Rejection):
-                    error.add_outer(verdict)
-                if verdict.bill is not None:
-                    await _report(request.scope, verdict.bill, error)
-                raise
-            finally:
-                verdict.permit.discard()
-                if verdict.bill is not None and EXCHANGE not in request.scope:
-                    verdict.bill.keep()
-        if REVIEWS in request.scope:
-            await finish_steps(review(request.scope, request.scope.get("endpoint")))
+            response.raw_headers += verdict.responder.raw_headers(verdict.decision, 200)
+        scope.setdefault(_VERDICTS, []).append((self, verdict))
+        return verdict.decision

@@ -245,3 +245,20 @@ async fn failure_counts_against_the_rate_of_a_caller_that_skips_the_billed_limit
     send(&client, &layer.refund_on(|status| status.is_server_error()), "one", Ending::Status(500)).await;
     assert_eq!(cluster.remaining("rate", "k"), Some(2));
 }
+
+#[tokio::test(start_paused = true)]
+async fn failure_counts_against_a_chosen_rate_once_the_layer_has_billed() {
+    let policies = "policy = [
+        { name = 'rate', algorithm = 'sliding_log', limit = 3, window = '1h' },
+        { name = 'quota', algorithm = 'fixed_window', limit = 100, calendar = 'day', record_usage = true },
+    ]";
+    let cluster = FakeCluster::from_toml(policies).unwrap();
+    let client = cluster.connect().await.unwrap();
+    let free = RateLimitLayer::new(client.clone(), "rate").key(|_: &Parts| Some("k".to_owned()));
+    let free = free.refund_on(|status| status.is_server_error());
+    let paid = free.clone().choose_policy(|_| Some("quota".to_owned()));
+    for layer in [paid, free] {
+        send(&client, &layer, "one", Ending::Status(500)).await;
+    }
+    assert_eq!(cluster.remaining("rate", "k"), Some(2));
+}

@@ -67,7 +67,8 @@ impl Growth {
         }
         // The operator chose the initial shard count for the initial nodes, so only further nodes cause a split. While
         // every node holds every shard, one of them leads all.
-        let has_grown = members > state.splits.initial_nodes.max(state.replicas) as usize && since.elapsed() >= caps::SPLIT_SETTLE_DELAY;
+        let has_grown = members > state.splits.initial_nodes.max(state.replicas) as usize
+            && since.elapsed() >= caps::SPLIT_SETTLE_DELAY;
         let Some((shard, why)) = growth::next_split(state, status, has_grown) else { return false };
         let child = state.next_shard();
         let (target, detail) = (group_name(GroupId::from(shard)), format!("new shard {}, because {why}", child.0));

@@ -10,7 +10,7 @@ spec:
       {{- include "quorate.selectorLabels" (list . "node") | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
-    - ports: [{port: 7600}]
+    - ports: [{port: 7600}, {port: 8080}]
       from:
         - podSelector:
             matchLabels:

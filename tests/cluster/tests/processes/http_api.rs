@@ -78,7 +78,7 @@ impl Caller {
     }
 
     /// Like [`post_text`](Self::post_text), but returns the whole head.
-    async fn exchange(&self, path: &str, body: &str) -> (String, String) {
+    pub(crate) async fn exchange(&self, path: &str, body: &str) -> (String, String) {
         self.exchange_until(path, body, |response| !response.starts_with("HTTP/1.1 503")).await
     }
 

@@ -37,6 +37,7 @@ mod limits;
 mod membership;
 mod metrics;
 mod monitoring;
+mod node_ports;
 mod one_node;
 mod operator_errors;
 mod plans;

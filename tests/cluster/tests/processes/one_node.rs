@@ -67,5 +67,7 @@ async fn node_with_certificates_serves_https_and_lends_callers_no_rights() {
     assert_eq!(check("https", "other", &token), "403");
     assert_eq!(check("https", "api", &token), "200");
     assert_eq!(check("https", "api", &token), "429");
+    admin.token_revoke("shop", None).await.expect("the token exists");
+    until("the token is refused", async || (check("https", "api", &token) == "401").then_some(())).await;
     assert!(cluster.stopped(0).await, "{}", cluster.log(0));
 }

@@ -234,3 +234,28 @@ async fn cluster_that_grows_splits_by_itself_until_every_node_leads_a_shard() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_shard_fills_and_splits_and_grows_to_five_nodes_without_a_failed_check() {
+    let mut cluster = Cluster::planned(5).with_flags(&["--memory-state-bytes=24MiB"]);
+    (0..3).for_each(|node| cluster.restart(node));
+    let first = cluster.endpoints()[..3].to_vec();
+    let admin = init_cluster(first.clone(), None).await;
+    apply(&admin, &(yearly("yearly", LIMIT) + &yearly("filler", 1))).await;
+    let client = connect(&cluster).await;
+    let load = Load::start(&client, keys("key", 20)).await;
+    // A key counts 75 bytes, so a third of the memory holds 111,848.
+    for (prefix, count, shards) in [("below", 105_000, 1), ("above", 15_000, 2)] {
+        let tally = ask(&client, "filler", &keys(prefix, count), 1, 256).await;
+        assert_eq!(tally.granted.len(), count, "{:?}", tally.failed.first());
+        until("the shards suffice", || async { (shard_count(&admin).await == shards).then_some(()) }).await;
+    }
+    (3..5).for_each(|node| cluster.join(node, &first));
+    until_ok("each of five nodes leads a shard", || async {
+        let status = admin.status().await.map_err(|error| error.to_string())?;
+        let leads = Vec::from_iter(status.nodes.iter().map(|node| node.leads));
+        if leads == [1; 5] { Ok(()) } else { Err(format!("the nodes lead {leads:?}")) }
+    })
+    .await;
+    load.finish().await;
+}

@@ -60,6 +60,7 @@ spec:
         {{- if eq .Values.tls.mode "disabled" }}
         - {name: QUORATE_INSECURE, value: "true"}
         {{- else }}
+        - {name: QUORATE_HTTP, value: "{{ $host }}:8080"}
         - {name: QUORATE_NODE_TLS_CA, value: /etc/quorate/tls/ca.crt}
         - {name: QUORATE_NODE_TLS_CERT, value: {{ include "quorate.tls.pair" $node }}.crt}
         - {name: QUORATE_NODE_TLS_KEY, value: {{ include "quorate.tls.pair" $node }}.key}
@@ -77,6 +78,9 @@ spec:
       ports:
         - {name: grpc, containerPort: 7600}
         - {name: metrics, containerPort: 7680}
+        {{- if ne .Values.tls.mode "disabled" }}
+        - {name: https, containerPort: 8080}
+        {{- end }}
       # No probe depends on a quorum. The startup probe allows ten minutes for reading a large state.
       startupProbe:
         httpGet: {path: /livez, port: metrics}

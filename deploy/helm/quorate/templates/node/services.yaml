@@ -23,3 +23,6 @@ spec:
     {{- include "quorate.selectorLabels" (list . "node") | nindent 4 }}
   ports:
     - {name: grpc, port: 7600, targetPort: grpc, appProtocol: tcp}
+    {{- if ne .Values.tls.mode "disabled" }}
+    - {name: https, port: 8080, targetPort: https, appProtocol: https}
+    {{- end }}

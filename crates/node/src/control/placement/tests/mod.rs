@@ -514,3 +514,15 @@ fn leaders_gather_on_a_healthy_node_only_while_every_node_holds_every_shard() {
     cluster.settle();
     assert_eq!(hosts(&mut cluster), [1, 2, 3, 4]);
 }
+
+#[test]
+fn saturated_leader_is_told_the_shards_that_would_help() {
+    let remedy = |shards, load_percent, leader, threads| {
+        let replicas = vec![v1::ReplicaStatus { shard: 1, leader, ..Default::default() }];
+        let node = v1::NodeStatus { id: 1, load_percent, replicas, ..Default::default() };
+        growth::advice(&model(shards, 3).state, &node, threads).map(|advice| advice.remedy)
+    };
+    assert!(remedy(1, 85, 1, 1).is_some_and(|remedy| remedy.contains("reshard --shards 3`")));
+    assert!(remedy(3, 85, 1, 8).is_some_and(|remedy| remedy.contains("reshard --shards 8`")));
+    assert_eq!([remedy(1, 84, 1, 1), remedy(1, 99, 2, 1), remedy(3, 99, 1, 1)], [None, None, None]);
+}
