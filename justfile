@@ -129,11 +129,17 @@ bench-core *args:
     cargo bench --package quorate-bench --bench checks -- {{args}}
 
 # Measures whole FastAPI, Express and axum requests beside limiters on Redis. Needs wrk and redis-server.
-bench-requests *args:
+bench-requests *args: (bench-apps "--bench" args)
+
+# Times every feature through the CLI, HTTP, Python and Node, at two sizes.
+bench-features *args: (bench-apps "--bench-features" args)
+
+[private]
+bench-apps which *args:
     cargo build --release --package quorate-node --package quorate-cli --package quorate-gateway --package quorate-python \
         --package quorate-examples --package quorate-peers --lib --bin quorated --bin quorate --bin quorate-gateway \
         --bin protect-an-api --bin axum-on-redis
-    tests/apps/run "${CARGO_TARGET_DIR:-target}/release" --bench {{args}}
+    tests/apps/run "${CARGO_TARGET_DIR:-target}/release" {{which}} {{args}}
 
 # Compares the Python package with redis-py. Needs redis-server.
 bench-python: (python-program "compare" "redis[hiredis]")

@@ -148,10 +148,14 @@ func (l *Limiter) repeat(route string, call any, timeout time.Duration, beforeRe
 	for {
 		at := l.current.Load()
 		result, err := l.post(ctx, strings.TrimSpace(urls[int(at)%len(urls)])+"/v1/"+route, call)
-		if !errors.Is(err, errOutage) && (result.status < 502 || result.status > 504) {
+		isAnswered := !errors.Is(err, errOutage) && (result.status < 502 || result.status > 504)
+		// A fallback's answer may come from a node that is cut off, while the others still count.
+		if !isAnswered || bytes.Contains(result.body, []byte(`"degraded":true`)) {
+			l.current.CompareAndSwap(at, (at+1)%uint32(len(urls)))
+		}
+		if isAnswered {
 			return result, err
 		}
-		l.current.CompareAndSwap(at, (at+1)%uint32(len(urls)))
 		select {
 		case <-time.After(retryPause):
 			beforeRetry()

@@ -111,6 +111,16 @@ func TestLimitsAreChargedTogetherThroughTheGatewayThatAnswers(t *testing.T) {
 	expect(t, limiter, "/own", 200, 200, 429)
 }
 
+func TestNodeWhoseFallbackDecidesIsLeft(t *testing.T) {
+	cutOff := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = w.Write([]byte(`{"allowed":true,"degraded":true,"decided_by":"fail_open","limits":[]}`))
+	}))
+	defer cutOff.Close()
+	limiter := start(t, func() bool { return false })
+	limiter.URL = cutOff.URL + "," + limiter.URL
+	expect(t, limiter, "/cut-off", 200, 200, 200, 200, 429)
+}
+
 func TestPolicyDecidesOnceItIsKnown(t *testing.T) {
 	for policy, status := range map[string]int{"three": 503, "open": 200} {
 		var isDown atomic.Bool

@@ -56,6 +56,7 @@ class Watched:
             self._spawn(
                 f"node-{nth}",
                 f"quorated --data-dir data-{nth} --listen {address} --initial-members {self.endpoints} "
+                "--initial-shards 3 "
                 f"--http {self.node_http[nth]} --metrics-listen {self.node_metrics[nth]} "
                 "--tls-ca certs/ca.crt --tls-cert certs/node.crt --tls-key certs/node.key",
             )

@@ -104,7 +104,8 @@ function admitter(factory, settings, otherOptions = []) {
   if (isGuard && refundOn) throw new TypeError("ifUnchecked excludes refundOn; give that to the limiter after authentication");
   /** Whether a token has reached the guard without its user, which shows that wrong ones do. */
   let precedesRefusals = false;
-  const limiter = { isFollowed: false };
+  /** @type {import("./ticket.js").LaterLimiter} */
+  const limiter = { isFollowed: undefined };
   const listed = (settings.limits ?? []).flatMap(({ policy }) => (typeof policy === "string" ? { policy } : []));
   /** Whether the limiter is known to have a billed limit. If so, `refundOn` refunds no others, even for a request that skips it. */
   let hasBilled = false;

@@ -7,7 +7,7 @@
 //   a CORS preflight succeeds                           it costs nothing                   it is refunded
 //   any other response starts, or the request ends      it is charged in the background    it stays charged
 //
-// A refund loses a token bucket's refill since the charge. So a limiter that another is known to follow leaves a deferred ticket
+// A refund loses a token bucket's refill since the charge. So a limiter that another may follow leaves a deferred ticket
 // open during a burst, and after the other has denied a request of its slot. It then costs nothing if either denies.
 //
 // Invariant: a ticket ends once. A deferred one counts in its slot until a later limiter has taken it over or has refused its
@@ -43,7 +43,10 @@ function namesIn(given) {
   return typeof given === "object" && given !== null ? Object.keys(given) : [];
 }
 
-/** @typedef {{ isFollowed: boolean }} LaterLimiter It is followed once a request that it had granted has met a further one. */
+/**
+ * @typedef {object} LaterLimiter
+ * @property {boolean} [isFollowed] Whether a request that it had granted has ever met a further one. Until one has ended, it may be.
+ */
 
 class Ticket {
   #request;
@@ -53,6 +56,7 @@ class Ticket {
   #state = "open";
   /** Whether the request is among the deferred ones of its slot. */
   #isCounted;
+  #hasEnded = false;
   /**
    * The later limiter that has granted the request last.
    * @type {LaterLimiter | undefined}
@@ -95,10 +99,11 @@ class Ticket {
     if (this.#state !== "open") return undefined;
     if (!this.#endCharge) {
       const unnamed = this.limits.filter((own) => !limits.some((limit) => isSameLimit(limit, own)));
-      if (limiter.isFollowed && this.#slot.isAtRisk && unnamed.length === this.limits.length) return undefined;
+      const mayBeFollowed = limiter.isFollowed ?? true;
+      if (mayBeFollowed && this.#slot.isAtRisk && unnamed.length === this.limits.length) return undefined;
       this.#state = "taken";
       // That check is exact, so the request needs no margin. Before a further limiter, its place shows others the burst.
-      if (!limiter.isFollowed) this.#leaveSlot();
+      if (!mayBeFollowed) this.#leaveSlot();
       return unnamed.length === 0 ? limits : [...limits, ...unnamed];
     }
     this.#state = "taken";
@@ -118,9 +123,9 @@ class Ticket {
   /** @param {LaterLimiter} limiter It has granted the request. */
   pass(limiter) {
     this.#grantedBy = limiter;
-    if (this.#state !== "taken") return;
-    this.#state = "paid";
-    this.#leaveSlot();
+    if (this.#state === "taken") this.#state = "paid";
+    // A response that has started during the check does not close the ticket again.
+    if (this.#hasEnded) this.close();
   }
 
   /**
@@ -130,7 +135,6 @@ class Ticket {
    */
   async cancel(isDenied) {
     if (isDenied && this.#grantedBy) this.#slot.markDenied();
-    if (!this.isClosed) this.#leaveSlot();
     if (!this.isSettled && !this.isClosed) await this.#settle(false);
   }
 
@@ -141,6 +145,8 @@ class Ticket {
    * @returns {void}
    */
   close(status = 0, headerNames = () => []) {
+    this.#hasEnded = true;
+    if (this.#grantedBy && !this.isSettled) this.#grantedBy.isFollowed ??= false;
     if (this.#state === "paid") void this.#settle(true);
     if (this.#state !== "open") return;
     this.#state = "closed";
@@ -176,6 +182,7 @@ class Ticket {
   /** @param {boolean} isCharged */
   #settle(isCharged) {
     this.#state = "settled";
+    this.#leaveSlot();
     return this.#endCharge?.(isCharged);
   }
 

@@ -18,12 +18,12 @@ const { headerMerger } = require("./http/merged-headers.js");
 const { canBypassFetch } = require("./http/runtime.js");
 const { InFlight } = require("./in-flight.js");
 const { KnownPolicies } = require("./known-policies.js");
-const { LEADER_HEADER, LeaderSearch } = require("./leader.js");
 const { flag } = require("./options.js");
 const { Semaphore } = require("./semaphore.js");
 const { Stalls } = require("./stalls.js");
 const { Stop } = require("./stop.js");
 const { backoffMs, within } = require("./time.js");
+const { UrlSearch } = require("./url-search.js");
 
 /** Exceeds the gateway's default deadline, so that a policy's own `on_unavailable` decides first. */
 const CHECK_TIMEOUT_MS = 1500;
@@ -108,7 +108,7 @@ class Transport {
   #mergeHeaders = headerMerger();
   /** The index of the gateway in use. */
   #current = 0;
-  #leaderSearch;
+  #search;
   #inFlight;
   /** The requests that outlive their calls have their own bound, so that a hung gateway cannot keep calls from the next one. */
   #lateConnections;
@@ -132,7 +132,7 @@ class Transport {
     this.#mayBatch = flag({ batch }, "batch", true);
     this.#usesNodeHttp = flag({ nodeHttp }, "nodeHttp", false);
     if (this.#urls.length === 0) throw new TypeError("the list of gateways is empty");
-    this.#leaderSearch = new LeaderSearch(this.#urls.length, (index) => (this.#current = index));
+    this.#search = new UrlSearch(this.#urls.length, (index) => (this.#current = index));
     this.policies = new KnownPolicies(this.#urls);
   }
 
@@ -288,9 +288,7 @@ class Transport {
       if (!(result instanceof QuorateError)) {
         identity?.recordAnswer(result);
         this.#learn(call, result);
-        if (call.route === "check" && this.#leaderSearch.isDue(result.headers[LEADER_HEADER])) {
-          this.#leaderSearch.start(index, (other) => this.#askForLeader(other, call, common));
-        }
+        if (call.route === "check" && this.#search.isDue(result)) this.#search.start(index, (other) => this.#peekAt(other, call, common));
         if (result.body.degraded === true) {
           this.breaker.recordGatewayAnswer(limitsOf(call));
         } else {
@@ -339,14 +337,14 @@ class Transport {
    * @param {number} index
    * @param {Call} check It names the limits to peek at.
    * @param {Record<string, string>} headers
-   * @returns {Promise<string | undefined>} It never rejects.
+   * @returns {Promise<Answer | undefined>} It never rejects.
    */
-  async #askForLeader(index, check, headers) {
+  async #peekAt(index, check, headers) {
     const [timeoutMs, body] = [SILENT_URL_TIMEOUT_MS, JSON.stringify({ limits: limitsOf(check) })];
     const stop = this.#deadlines.acquire(timeoutMs, timeoutMs, false);
     const result = await this.#post(index, { call: { route: "peek", isReadOnly: true }, url: `${this.#urls[index]}peek`, headers, body, timeoutMs, stop });
     this.#deadlines.release(stop);
-    return result instanceof QuorateError ? undefined : result.headers[LEADER_HEADER];
+    return result instanceof QuorateError ? undefined : result;
   }
 
   /**

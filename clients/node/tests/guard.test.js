@@ -288,6 +288,24 @@ test("a first burst that the second limiter denies is not charged, except for it
   assert.equal(site.checks.filter((policies) => policies === "address").length, 0);
 });
 
+for (const isWarm of [false, true]) {
+  test(`requests that wait between two limiters of a ${isWarm ? "warm" : "new"} process count as a burst`, async (context) => {
+    const site = new Site();
+    const waiting = [];
+    const wait = (request, _, next) => (request.url === "/" ? next() : waiting.push(next));
+    const url = await guarded(context, site, false, expressMiddleware({ ...site.inner, policy: "wide" }), wait, expressMiddleware(site.inner), end);
+    if (isWarm) assert.equal(await status(url), 200);
+    await site.client.check("user", site.key, { cost: isWarm ? 1 : 2 });
+    const answers = [];
+    for (let count = 1; count <= 5; count++) {
+      answers.push(status(`${url}/slow`));
+      await until(() => waiting.length === count);
+    }
+    waiting.forEach((resume) => resume());
+    assert.deepEqual([await Promise.all(answers), await site.used()], [Array(5).fill(429), isWarm ? 2 : 1]);
+  });
+}
+
 test("closing the client waits for a late charge", async (context) => {
   const site = new Site();
   const url = await guarded(context, site, false, end);

@@ -28,6 +28,7 @@ const tags = ["{0}"];
 before(async () => {
   cluster = await startCluster(POLICIES, 30);
   other = new Client({ url: cluster.url, timeoutMs: 20_000 });
+  cluster.quorate("cluster", "reshard", "--shards", "2", "--yes");
   const shardOf = (key) => cluster.quorate("check", "monthly", key, "--cost", "0").receipt.shard;
   const home = shardOf(tags[0]);
   for (let number = 1; tags.length < 2; number++) if (shardOf(`{${number}}`) !== home) tags.push(`{${number}}`);

@@ -63,8 +63,7 @@ def test_only_a_check_that_fails_closed_waits_out_a_stall(node: Node) -> None:
             start = time.monotonic()
             assert client.check("open", "stall").degraded
             seconds_to_fail(hasty, "hasty")
-            assert time.monotonic() - start < 1
-            time.sleep(0.5)
+            assert 0.9 < time.monotonic() - start < 2
         assert (check.result().degraded, hit.result()) == (False, 2)
 
 

@@ -172,7 +172,14 @@ def test_dependency_that_is_made_after_the_start_refunds_exceptions(fake: FakeCl
 @pytest.mark.parametrize("build", [asgi, dependency])
 @pytest.mark.parametrize(
     ("ending", "refund_on", "bill"),
-    [("refused", 403, 0), ("refused", 500, 1), ("failed", 500, 0), ("accepted", 500, 1)],
+    [
+        ("refused", 403, 0),
+        ("refused", 500, 1),
+        ("raised", 403, 0),
+        ("raised", 500, 1),
+        ("failed", 500, 0),
+        ("accepted", 500, 1),
+    ],
 )
 def test_websocket_is_billed_by_its_handshake(
     build: Build, fake: FakeCluster, client: Client, ending: str, refund_on: int, bill: int
@@ -183,6 +190,8 @@ def test_websocket_is_billed_by_its_handshake(
     async def talk(socket: fastapi.WebSocket) -> None:
         if ending == "refused":
             return await socket.close()
+        if ending == "raised":
+            raise fastapi.WebSocketException(1008)
         if ending == "accepted":
             await socket.accept()
         raise LookupError

@@ -94,8 +94,10 @@ def test_websocket_is_limited_once(client: Client, is_limited: bool) -> None:
         pytest.fail("the handshake succeeded")
 
 
-def test_dependency_with_scopes_checks_once(client: Client) -> None:
-    limit = quorate.fastapi.RateLimit(client, limits=by_address)
+@pytest.mark.parametrize("has_function", [False, True])
+def test_dependency_with_scopes_checks_once(client: Client, has_function: bool) -> None:
+    rule: dict[str, Any] = {"limits": by_address} if has_function else {"policy": "two", "trusted_proxies": []}
+    limit = quorate.fastapi.RateLimit(client, **rule)
 
     def route(decision: Annotated[Any, fastapi.Security(limit, scopes=["read"])]) -> int:
         return decision.remaining

@@ -8,7 +8,7 @@
 /** @import { Context } from "./runtime.js" */
 
 const { QuorateError } = require("../error.js");
-const { LEADER_HEADER } = require("../leader.js");
+const { LEADER_HEADER } = require("../url-search.js");
 const { PROXY_OUTAGES, networkError, noAnswer, parse, read } = require("./answers.js");
 const { Batching } = require("./batching.js");
 const { Endpoint } = require("./endpoint.js");
@@ -32,6 +32,12 @@ const byteLength = builtin("node:buffer")?.Buffer.byteLength;
 
 /** @typedef {{ attempt: Attempt, context: Context, resolve: (outcome: Outcome) => void }} Pending */
 /** @typedef {{ calls: Pending[], bytes: number }} Batch */
+
+/**
+ * Any other call waits for the end of the turn, or it could be written to a connection whose closing no poll has seen yet.
+ * @type {(pending: Pending) => boolean}
+ */
+const isResentIfLost = ({ attempt }) => attempt.call.isResentIfLost === true;
 
 /**
  * @param {Attempt} attempt
@@ -98,7 +104,7 @@ class Gateway {
       const count = this.#pending.push({ attempt, context: captureContext(), resolve });
       if (count === 1) void nextTurn().then(() => this.#flush());
       // The other calls of this callback still join the batch.
-      else if (count === EARLY_BATCH_CALLS) process.nextTick(() => this.#flush());
+      else if (count === EARLY_BATCH_CALLS) process.nextTick(() => this.#pending.every(isResentIfLost) && this.#flush());
     });
   }
 
@@ -193,7 +199,7 @@ class Gateway {
       else this.#batching.recordFailure(isRefused);
     };
     return {
-      isResentIfLost: calls.every(({ attempt }) => attempt.call.isResentIfLost),
+      isResentIfLost: calls.every(isResentIfLost),
       start: (received, headers) => {
         status = received;
         leader = headers[LEADER_HEADER];

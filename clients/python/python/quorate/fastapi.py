@@ -6,7 +6,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, MutableMapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Annotated, Any, cast
+from typing import Annotated, Any
 
 import fastapi
 from fastapi import Depends, HTTPException, Request, Response, WebSocketException
@@ -14,13 +14,14 @@ from fastapi.concurrency import run_in_threadpool
 from fastapi.exceptions import RequestValidationError
 from fastapi.requests import HTTPConnection
 from starlette.exceptions import HTTPException as StarletteException
+from starlette.exceptions import WebSocketException as StarletteWebSocketException
 from starlette.requests import ClientDisconnect
 
 from ._addresses import asgi_origin
 from ._bill import FAILED, Bill
 from ._clients import AsyncClient, Client
 from ._errors import UnsupportedError
-from ._exchange import EXCHANGE
+from ._exchange import EXCHANGE, HANDSHAKE_STATUSES
 from ._hooks import watch_starlette
 from ._late_keys import REVIEWS, review
 from ._limiter import (
@@ -98,6 +99,7 @@ async def _report(scope: MutableMapping[str, Any], bill: Bill, error: BaseExcept
     """Reports an exception of the route. If there is an exchange, that ends the bill when it sees the response."""
     status = error.status_code if isinstance(error, StarletteException) else FAILED
     status = 422 if isinstance(error, RequestValidationError) else status
+    status = HANDSHAKE_STATUSES["websocket.close"] if isinstance(error, StarletteWebSocketException) else status
     if exchange := scope.get(EXCHANGE):
         bill.raised = status
         if not isinstance(error, Exception):
@@ -233,8 +235,12 @@ class RateLimit:
 
     async def __call__(self, request: HTTPConnection, response: Response, limits: object = None) -> Decision | None:
         scope = request.scope
+        # FastAPI calls a dependency again under other scopes.
+        earlier: Admitted | None = dict(scope.get(_VERDICTS, ())).get(self)
         if self._has_limits:
             scope[_LIMITS] = limits
+        elif earlier is not None:
+            return earlier.decision
         verdict = await finish_steps(self._limiter.admit(request, scope, partial(_read_body, request)))
         if isinstance(verdict, Admitted) and verdict.bill is not None:
             verdict = await unless_left(verdict, scope)
@@ -244,8 +250,7 @@ class RateLimit:
         if REVIEWS in scope or (verdict is not None and (verdict.bill is not None or verdict.permit.is_held())):
             await scope["fastapi_inner_astack"].enter_async_context(_ending(scope, verdict))
         if verdict is None:
-            earlier = dict(scope.get(_VERDICTS, ())).get(self) if self._has_limits else None
-            return None if earlier is None else cast("Decision", earlier.decision)
+            return None if earlier is None else earlier.decision
         if response.raw_headers:
             response.headers.update(combined(verdict.rate_limit_headers(200, response.headers.items())))
         else:

@@ -94,7 +94,7 @@ async fn reservation_that_nobody_received_is_refunded() {
     let (cluster, client) = start().await;
     cluster.hang();
     client.reserve("quota", "k").cost(7).await.unwrap_err();
-    client.reserve("quota", "k").cost(7).with_handle().deadline(SECOND / 10).await.unwrap_err();
+    client.reserve("quota", "k").cost(7).with_handle().deadline(2 * SECOND).await.unwrap_err();
     cluster.release();
     sleep(5 * SECOND).await;
     assert_eq!((cluster.corrected("quota", "k"), used(&cluster, "k")), (2, 0));

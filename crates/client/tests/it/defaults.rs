@@ -31,13 +31,15 @@ async fn timed<T>(call: impl IntoFuture<Output = T>) -> (T, u128) {
 async fn check_that_fails_closed_outwaits_an_election_although_others_have_opened_the_breaker() {
     let (fake, client) = start().await;
     fake.set_leaderless(true);
-    for _ in 0..20 {
+    let fall_back = async |number| {
+        sleep(number * SECOND / 20).await;
         let (open, waited) = timed(client.check("open", "k")).await;
-        assert!(open.unwrap().decided_by == DecidedBy::FailOpen && waited <= 50, "{waited}");
-    }
+        assert!(open.unwrap().decided_by == DecidedBy::FailOpen && (990..=1000).contains(&waited), "{waited}");
+    };
+    futures::future::join_all((0..20).map(fall_back)).await;
     assert_eq!(timed(client.check("open", "k")).await.1, 0);
     let elect = async {
-        sleep(2 * SECOND).await;
+        sleep(SECOND / 2).await;
         fake.set_leaderless(false);
     };
     let (one, mixed, many, reserved, ()) = tokio::join!(

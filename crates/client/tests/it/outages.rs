@@ -29,6 +29,13 @@ async fn connect() -> (FakeCluster, Client) {
     (cluster, client)
 }
 
+/// Connects with a deadline that opens the circuit breaker long before an outage.
+async fn connect_hastily() -> (FakeCluster, Client) {
+    let cluster = FakeCluster::from_toml(POLICIES).unwrap();
+    let client = cluster.connect_with(Client::builder().deadline(Duration::from_millis(50))).await.unwrap();
+    (cluster, client)
+}
+
 /// Returns the time until `call` fails for an outage, and whether it may have changed anything.
 async fn failure<T: std::fmt::Debug>(call: impl IntoFuture<Output = Result<T, Error>>) -> (Duration, bool) {
     let start = Instant::now();
@@ -68,7 +75,7 @@ async fn only_the_first_call_of_an_outage_waits() {
 
 #[tokio::test(start_paused = true)]
 async fn open_breaker_shortens_no_wait_for_an_election() {
-    let (cluster, client) = connect().await;
+    let (cluster, client) = connect_hastily().await;
     cluster.set_leaderless(true);
     for _ in 0..20 {
         assert!(client.check("quota", "acme").await.unwrap().degraded);
@@ -87,7 +94,7 @@ async fn open_breaker_shortens_no_wait_for_an_election() {
 #[tokio::test(start_paused = true)]
 async fn slow_cluster_is_no_outage() {
     for latency_ms in [400, 1_050] {
-        let (cluster, client) = connect().await;
+        let (cluster, client) = connect_hastily().await;
         assert!(!client.check("quota", "acme").await.unwrap().degraded);
         cluster.set_slow(Duration::from_millis(latency_ms));
         for _ in 0..3 {

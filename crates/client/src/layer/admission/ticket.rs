@@ -110,7 +110,6 @@ impl Ticket {
         let Some(grant) = decision.filter(|decision| decision.allowed) else { return Box::pin(entry.refund()).await };
         entry.has_passed = true;
         if entry.joins {
-            entry.leave_slot();
             entry.payment = Payment::Passed(match &mut entry.payment {
                 Payment::Deferred => {
                     let own = grant.limits.iter().filter(|limit| entry.has((&limit.policy, &limit.key)));

@@ -17,7 +17,7 @@ const LONG: Duration = caps::FORM_QUIET_PERIOD.saturating_mul(2);
 fn machine(number: u64, rejoin: bool) -> Machine {
     let mut machine = Machine::new(number);
     machine.forming.initial_members = (1..=3).map(|listed| format!("n{listed}:7600")).collect();
-    machine.forming.rejoin = rejoin;
+    (machine.forming.rejoin, machine.forming.initial_shards) = (rejoin, 3);
     machine
 }
 
@@ -60,7 +60,7 @@ async fn differing_settings_are_refused_until_they_are_corrected() {
     other_shards.forming.initial_shards = 7;
     let cases = [
         (other_list, "initial_members is n1:7600,n3:7600 on n3:7600, but n1:7600,n2:7600,n3:7600 on this node"),
-        (other_shards, "initial_shards is 7 on n3:7600, but not set on this node"),
+        (other_shards, "initial_shards is 7 on n3:7600, but 3 on this node"),
         (Machine::new(3), "initial_members is not set on n3:7600"),
     ];
     for (wrong, message) in cases {

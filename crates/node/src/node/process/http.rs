@@ -85,7 +85,8 @@ impl Host for ApiHost {
     }
 
     fn leader(&self) -> Option<Leader> {
-        let node = self.node.upgrade()?;
+        // A node that is cut off knows only a former leader.
+        let node = self.node.upgrade().filter(|node| node.is_up_to_date())?;
         let snapshot = node.clients.borrow().clone()?;
         let (first, others) = snapshot.topology.shards.split_first()?;
         if first.leader == 0 || others.iter().any(|shard| shard.leader != first.leader) {

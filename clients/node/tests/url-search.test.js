@@ -1,4 +1,4 @@
-// The client finds the leader among the URLs of nodes.
+// The client finds the leader among the URLs of nodes, and leaves one that is cut off.
 "use strict";
 
 require("./cache.js");
@@ -10,16 +10,16 @@ const { setTimeout: sleep } = require("node:timers/promises");
 
 const { Client } = require("..");
 
-const GRANT = JSON.stringify({ allowed: true, degraded: false, decided_by: "cluster", limits: [] });
+const grant = (degraded) => JSON.stringify({ allowed: true, degraded, decided_by: degraded ? "fail_open" : "cluster", limits: [] });
 
 /** Starts three nodes, whose IDs count from 1. `calls` lists the node and the route of each request. */
 async function startNodes(context, leader) {
-  const nodes = { leader, calls: [], urls: [] };
+  const nodes = { leader, cutOff: [], calls: [], urls: [] };
   for (const id of [1, 2, 3]) {
     const server = http.createServer((request, response) => {
       nodes.calls.push(`${id} ${request.url.slice("/v1/".length)}`);
       if (nodes.leader) response.setHeader("quorate-leader", nodes.leader === id ? "self" : nodes.leader);
-      request.resume().on("end", () => response.end(GRANT));
+      request.resume().on("end", () => response.end(grant(nodes.cutOff.includes(id))));
     });
     await once(server.listen(0, "127.0.0.1"), "listening");
     context.after(() => server.close().closeAllConnections());
@@ -50,4 +50,12 @@ test("the client stays with its URL if no node leads all shards, and looks once 
     await sleep(50);
     assert.deepEqual(nodes.calls.filter((call) => call !== "1 check"), peeks);
   }
+});
+
+test("the client leaves URLs whose fallback decides for one that reaches the cluster", async (context) => {
+  context.mock.method(process, "emitWarning", () => {});
+  const nodes = Object.assign(await startNodes(context, undefined), { cutOff: [1, 2] });
+  const client = new Client({ url: nodes.urls });
+  while ((await client.check("api", "k")).degraded);
+  assert.deepEqual(new Set(nodes.calls.filter((call) => call.endsWith("check"))), new Set(["1 check", "3 check"]));
 });
