@@ -94,7 +94,7 @@ APPLICATIONS = {
             "app.py",
             {
                 "limits(request: HTTPConnection, user: User)": "limits(request: HTTPConnection)",
-                "address = client_ip(request)": "user, address = getattr(request.state, 'user', None), client_ip(request)",
+                "    per_user = ": "    user = getattr(request.state, 'user', None)\n    per_user = ",
                 "def items() -> list[str]:": "def items(request: HTTPConnection, user: User):\n    request.state.user = user",
             },
         ),

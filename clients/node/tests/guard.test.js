@@ -256,7 +256,7 @@ test("after a denial by the second limiter, the address's tickets stay deferred 
   }
   await site.client.check("user", site.key, { cost: 2 });
   await assertChecks("/me", 429, "wide,address", "user");
-  for (let count = 0; count <= MARGIN; count++) await assertChecks("/me", 429, "wide", "user,address");
+  for (let count = 0; count <= MARGIN; count++) await assertChecks("/me", 429, "wide", "user");
   await assertChecks("/open", 200, "wide", "address");
   await assertChecks("/named", 200, "address", "wide");
   assert.equal(await site.used(), 3);

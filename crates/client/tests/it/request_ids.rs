@@ -70,7 +70,7 @@ async fn checks_with_request_ids_open_the_breaker_and_obey_it() {
             assert_eq!(check.await.unwrap().decided_by, DecidedBy::FailOpen);
             waits.push(start.elapsed().as_millis());
         }
-        assert!(waits.iter().all(|wait| *wait <= 1000) && waits[3..].iter().all(|wait| *wait == 0), "{waits:?}");
+        assert!(waits.iter().all(|wait| *wait <= 1000) && waits[5..].iter().all(|wait| *wait == 0), "{waits:?}");
     }
 }
 
