@@ -9,6 +9,7 @@ const { INTERNALS } = require("./client.js");
 const { Connection, nodeResponse } = require("./connection.js");
 const { Ending, parseRefundOn } = require("./ending.js");
 const { QuorateError, withStatus } = require("./error.js");
+const { Followers } = require("./followers.js");
 const { slotOf } = require("./guard-slots.js");
 const { stackedHeaders } = require("./headers.js");
 const { isSameLimit } = require("./keys.js");
@@ -104,8 +105,7 @@ function admitter(factory, settings, otherOptions = []) {
   if (isGuard && refundOn) throw new TypeError("ifUnchecked excludes refundOn; give that to the limiter after authentication");
   /** Whether a token has reached the guard without its user, which shows that wrong ones do. */
   let precedesRefusals = false;
-  /** @type {import("./ticket.js").LaterLimiter} */
-  const limiter = { isFollowed: undefined };
+  const followers = new Followers();
   const listed = (settings.limits ?? []).flatMap(({ policy }) => (typeof policy === "string" ? { policy } : []));
   /** Whether the limiter is known to have a billed limit. If so, `refundOn` refunds no others, even for a request that skips it. */
   let hasBilled = false;
@@ -209,12 +209,12 @@ function admitter(factory, settings, otherOptions = []) {
     if (all.some((ticket) => ticket.isClosed)) return refusal("ended", selected);
     let limits = selected;
     const tickets = all.filter((ticket) => {
-      const joined = ticket.takeOver(limiter, limits);
+      const joined = ticket.takeOver(followers, limits);
       limits = joined ?? limits;
       return joined !== undefined;
     });
     if (limits.length === 0) {
-      for (const ticket of all) ticket.pass(limiter);
+      for (const ticket of all) ticket.pass(followers);
       return { allowed: true, headers: {} };
     }
     const guardLimits = limits.filter((limit) => tickets.some((ticket) => ticket.limits.some((own) => isSameLimit(own, limit))));
@@ -230,7 +230,7 @@ function admitter(factory, settings, otherOptions = []) {
       return refusalFor(error, limits);
     } finally {
       const decision = outcome?.decision;
-      if (decision?.allowed) for (const ticket of all) ticket.pass(limiter);
+      if (decision?.allowed) for (const ticket of all) ticket.pass(followers);
       else await Promise.all(all.map((ticket) => ticket.cancel(decision !== undefined)));
     }
   }

@@ -14,11 +14,13 @@
 // request, or the slot has seen its charge.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
+/** @import { Followers } from "./followers.js" */
 /** @import { Slot } from "./guard-slots.js" */
 /** @import { LimiterClient } from "./request-check.js" */
 
 const { INTERNALS } = require("./client.js");
 const { Connection } = require("./connection.js");
+const { routeOf } = require("./followers.js");
 const { DEBT_LOW_MS } = require("./guard-slots.js");
 const { headerOf } = require("./headers.js");
 const { isSameLimit } = require("./keys.js");
@@ -43,11 +45,6 @@ function namesIn(given) {
   return typeof given === "object" && given !== null ? Object.keys(given) : [];
 }
 
-/**
- * @typedef {object} LaterLimiter
- * @property {boolean} [isFollowed] Whether a request that it had granted has ever met a further one. Until one has ended, it may be.
- */
-
 class Ticket {
   #request;
   #slot;
@@ -57,9 +54,10 @@ class Ticket {
   /** Whether the request is among the deferred ones of its slot. */
   #isCounted;
   #hasEnded = false;
+  #route = "";
   /**
-   * The later limiter that has granted the request last.
-   * @type {LaterLimiter | undefined}
+   * Those of the later limiter that has granted the request last.
+   * @type {Followers | undefined}
    */
   #grantedBy;
 
@@ -90,16 +88,17 @@ class Ticket {
 
   /**
    * Hands the ticket to a later limiter, which must then call `pass` or `cancel`.
-   * @param {LaterLimiter} limiter
-   * @param {Api.Limit[]} limits Those of that limiter.
+   * @param {Followers} followers Those of that limiter.
+   * @param {Api.Limit[]} limits
    * @returns {Api.Limit[] | undefined} The limits that it must check, unless it leaves the ticket as it is.
    */
-  takeOver(limiter, limits) {
-    if (this.#grantedBy) this.#grantedBy.isFollowed = true;
+  takeOver(followers, limits) {
+    this.#route ||= routeOf(this.#request);
+    this.#grantedBy?.record(this.#route, true);
     if (this.#state !== "open") return undefined;
     if (!this.#endCharge) {
       const unnamed = this.limits.filter((own) => !limits.some((limit) => isSameLimit(limit, own)));
-      const mayBeFollowed = limiter.isFollowed ?? true;
+      const mayBeFollowed = followers.mayExistOn(this.#route);
       if (mayBeFollowed && this.#slot.isAtRisk && unnamed.length === this.limits.length) return undefined;
       this.#state = "taken";
       // That check is exact, so the request needs no margin. Before a further limiter, its place shows others the burst.
@@ -120,9 +119,9 @@ class Ticket {
     this.#slot.record(this.limits, decision);
   }
 
-  /** @param {LaterLimiter} limiter It has granted the request. */
-  pass(limiter) {
-    this.#grantedBy = limiter;
+  /** @param {Followers} followers Those of a limiter that has granted the request. */
+  pass(followers) {
+    this.#grantedBy = followers;
     if (this.#state === "taken") this.#state = "paid";
     // A response that has started during the check does not close the ticket again.
     if (this.#hasEnded) this.close();
@@ -146,7 +145,8 @@ class Ticket {
    */
   close(status = 0, headerNames = () => []) {
     this.#hasEnded = true;
-    if (this.#grantedBy && !this.isSettled) this.#grantedBy.isFollowed ??= false;
+    // A request that fails or is canceled may not have come far enough to show anything.
+    if (status > 0 && status < 400) this.#grantedBy?.record(this.#route, false);
     if (this.#state === "paid") void this.#settle(true);
     if (this.#state !== "open") return;
     this.#state = "closed";

@@ -289,13 +289,13 @@ test("a first burst that the second limiter denies is not charged, except for it
 });
 
 for (const isWarm of [false, true]) {
-  test(`requests that wait between two limiters of a ${isWarm ? "warm" : "new"} process count as a burst`, async (context) => {
+  test(`requests that wait between two limiters count as a burst, ${isWarm ? "after another route without the second" : "in a new process"}`, async (context) => {
     const site = new Site();
     const waiting = [];
-    const wait = (request, _, next) => (request.url === "/" ? next() : waiting.push(next));
+    const wait = (request, response, next) => (request.url === "/" ? response.end() : waiting.push(next));
     const url = await guarded(context, site, false, expressMiddleware({ ...site.inner, policy: "wide" }), wait, expressMiddleware(site.inner), end);
     if (isWarm) assert.equal(await status(url), 200);
-    await site.client.check("user", site.key, { cost: isWarm ? 1 : 2 });
+    await site.client.check("user", site.key, { cost: 2 });
     const answers = [];
     for (let count = 1; count <= 5; count++) {
       answers.push(status(`${url}/slow`));
